@@ -37,7 +37,7 @@ func (c *Cluster) checkServing() error {
 
 // checkServingWithoutDisk is checkServing for requests that do not need the local disk.
 func (c *Cluster) checkServingWithoutDisk() error {
-	if c.node.draining.Load() {
+	if c.node.IsDraining() {
 		return wire.ErrDraining
 	}
 	if e := c.rejected.Load(); e != nil {

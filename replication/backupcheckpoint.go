@@ -72,15 +72,15 @@ func (n checkpointNode) Send(to ring.NodeID, body []byte) bool {
 
 func (n checkpointNode) PauseCommits(isPaused bool) { n.c.replica.PauseCommits(isPaused) }
 
-func (n checkpointNode) Flush() error { return n.c.node.db.Flush() }
+func (n checkpointNode) Flush() error { return n.c.node.DB().Flush() }
 
 func (n checkpointNode) Checkpoint(ctx context.Context, dir string, fixed func()) error {
-	return n.c.node.db.CheckpointContext(lsm.OnCheckpointFixed(ctx, fixed), dir)
+	return n.c.node.DB().CheckpointContext(lsm.OnCheckpointFixed(ctx, fixed), dir)
 }
 
 // handleCheckpoint performs an EffectCheckpoint.
 func (c *Cluster) handleCheckpoint(e *env.Effect) {
 	if s := c.checkpoints.Load(); s != nil && s.Handle(e.To, e.Message) != nil {
-		c.node.malformed.Add(1)
+		c.node.Counters.Malformed.Add(1)
 	}
 }

@@ -20,12 +20,12 @@ import (
 // It is cheap enough to precede every request.
 func (c *Cluster) isAnyCacheFull() bool {
 	until := c.core.FullCaches.AnyUntil()
-	return (until != 0 && time.Since(c.born) < until) || c.node.isCacheFull()
+	return (until != 0 && time.Since(c.born) < until) || c.node.IsCacheFull()
 }
 
 func (c *Cluster) isCacheFullAt(id ring.NodeID) bool {
 	if id == c.options.Self {
-		return c.node.isCacheFull()
+		return c.node.IsCacheFull()
 	}
 	return time.Since(c.born) < c.core.FullCaches.Until(id)
 }

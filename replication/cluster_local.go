@@ -14,7 +14,7 @@ type LocalCaller struct{ Cluster *Cluster }
 func (l LocalCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if out, ok := l.Cluster.TryCall(req, dst); ok {
 		lease := budget.LeaseOf(ctx)
-		return l.Cluster.node.reserveResponse(lease, wire.KindRead, dst, out, len(out)), nil
+		return l.Cluster.node.ReserveResponse(lease, wire.KindRead, dst, out, len(out)), nil
 	}
 	m := l.Cluster.localMemory
 	if n := m.weigh(ctx, req); n > 0 {

@@ -2,7 +2,6 @@ package replication
 
 import (
 	"context"
-	"sync"
 	"time"
 
 	"kvd/lsm/budget"
@@ -15,11 +14,6 @@ import (
 // responds at once or declines, Start calls back when the response is ready, and Call blocks. The
 // core is the member's state machine; see [Cluster]. The last argument of wire.AppendError says
 // whether the request may have written something.
-
-// readBuffers hold the key and the object of a read in TryCall until the response is encoded.
-var readBuffers = sync.Pool{New: func() any { return new([readBufferBytes]byte) }}
-
-const readBufferBytes = 16 << 10
 
 // TryCall serves a request that needs no other node and does not block: a read with R = 1 of a key
 // that is stored here.
@@ -42,8 +36,8 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	}
 
 	start := time.Now()
-	buf := readBuffers.Get().(*[readBufferBytes]byte)
-	defer readBuffers.Put(buf)
+	buf := ReadBuffers.Get().(*[ReadBufferBytes]byte)
+	defer ReadBuffers.Put(buf)
 
 	o, _, done, err := c.replica.TryReadInto(buf[:0], part, op.Key)
 	// Stamp is the partition epoch. If it has changed during the read, the node may no longer own
@@ -52,10 +46,10 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 		return dst, false // Call may read from disk, or use another replica
 	}
 
-	c.node.ops[wire.KindRead].Record(time.Since(start), true)
+	c.node.Counters.Ops[wire.KindRead].Record(time.Since(start), true)
 	resp := wire.AppendReadResponse(dst, &op, &o, c.expiryTime(start), c.id,
 		[]ring.NodeID{c.options.Self})
-	c.node.watch.Note(op.Key, len(resp)-len(dst))
+	c.node.Counters.Keys.Note(op.Key, len(resp)-len(dst))
 	return resp, true
 }
 
@@ -85,10 +79,10 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	}
 
 	if err := c.checkServingFor(ctx, kind); err != nil {
-		c.node.refused.Add(1)
+		c.node.Counters.Refused.Add(1)
 		return wire.AppendError(dst, err, false), nil
 	}
-	if err := c.node.allowBackupSetting(req); err != nil {
+	if err := c.node.AllowBackupSetting(req); err != nil {
 		return wire.AppendError(dst, err, false), nil
 	}
 	if kind == wire.KindAwait {
@@ -102,7 +96,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	resp := c.callCore(ctx, req)
 	if kind == wire.KindPage && isYieldingPage(req, resp) {
 		// A long scan yields to other requests; see node_background.go.
-		c.node.yieldPage(ctx, began, len(resp))
+		c.node.YieldPage(ctx, began, len(resp))
 	}
 	return append(dst, resp...), nil
 }
@@ -113,7 +107,7 @@ func (c *Cluster) callCore(ctx context.Context, req []byte) []byte {
 	answer := make(chan []byte, 1)
 	lease := budget.LeaseOf(ctx)
 	deliver := func(resp []byte) {
-		answer <- c.node.reserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
+		answer <- c.node.ReserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
 	}
 	c.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
 		[]func([]byte){deliver}, c.invocations.isHandler(ctx))
@@ -147,7 +141,7 @@ func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(res
 func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte),
 	areAccepted bool) {
 	now := time.Now()
-	reads := c.node.watch.NoteRequests(reqs)
+	reads := c.node.Counters.Keys.NoteRequests(reqs)
 	s := c.newStepBatch()
 	for i, req := range reqs {
 		s.calls = append(s.calls, pendingCall{kind: wire.Kind(req[0]), began: now,
@@ -185,7 +179,7 @@ func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(res
 func (c *Cluster) serveBasic(ctx context.Context, req, dst []byte) []byte {
 	r, err := wire.DecodeRequest(req)
 	if err != nil {
-		c.node.malformed.Add(1)
+		c.node.Counters.Malformed.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
 

@@ -22,7 +22,7 @@ func TestSyncsOfQuorumWrites(t *testing.T) {
 		s.settle(puts)
 		total := func() (n uint64) {
 			for _, c := range s.nodes {
-				n += c.node.db.Metrics().Log.Syncs
+				n += c.node.DB().Metrics().Log.Syncs
 			}
 			return n
 		}

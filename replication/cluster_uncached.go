@@ -78,7 +78,7 @@ func (c *Cluster) doUncached(batch []*replica.Work) {
 		}
 	}
 
-	replica.Prefetch(c.node.db, timely)
+	replica.Prefetch(c.node.DB(), timely)
 	s := c.newStepBatch()
 	for _, w := range timely {
 		if sync, done := c.replica.TryDo(w); done {

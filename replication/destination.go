@@ -15,10 +15,10 @@ func (n *Node) allowDestination(where string) error {
 	return n.options.AllowDestination(where)
 }
 
-// allowBackupSetting refuses a request that sets the cluster-wide backup location to one that this
+// AllowBackupSetting refuses a request that sets the cluster-wide backup location to one that this
 // node would not use. It gives the operator an early error. Members can have different rules, so
 // each of them must still check the location before using it.
-func (n *Node) allowBackupSetting(req []byte) error {
+func (n *Node) AllowBackupSetting(req []byte) error {
 	if wire.Kind(req[0]) != wire.KindMembers || n.options.AllowDestination == nil {
 		return nil
 	}

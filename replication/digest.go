@@ -19,11 +19,11 @@ import (
 func (c *Cluster) serveDigest(ctx context.Context, msg, dst []byte) []byte {
 	epoch, keys, err := wire.DecodeDigestRequest(msg)
 	if err != nil {
-		c.node.malformed.Add(1)
+		c.node.Counters.Malformed.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
 	if err := c.checkServing(); err != nil {
-		c.node.refused.Add(1)
+		c.node.Counters.Refused.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
 
@@ -32,7 +32,7 @@ func (c *Cluster) serveDigest(ctx context.Context, msg, dst []byte) []byte {
 	if digest, ok := c.digestOf(ctx, epoch, keys, c.expiryTime(start)); ok {
 		dst = digest.AppendTo(dst)
 	}
-	c.node.ops[wire.KindDigest].Record(time.Since(start), true)
+	c.node.Counters.Ops[wire.KindDigest].Record(time.Since(start), true)
 	return dst
 }
 
@@ -47,8 +47,8 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 		return digest, false
 	}
 
-	buf := readBuffers.Get().(*[readBufferBytes]byte)
-	defer readBuffers.Put(buf)
+	buf := ReadBuffers.Get().(*[ReadBufferBytes]byte)
+	defer ReadBuffers.Put(buf)
 
 	for _, key := range keys {
 		part := ring.PartitionOf(key)

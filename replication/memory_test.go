@@ -184,7 +184,7 @@ func TestResponsesOfFinishedReadsCannotExceedTheBudget(t *testing.T) {
 	n, lease := &Node{options: NodeOptions{Memory: m}}, m.NewAccount(nil).NewLease()
 	response, held := make([]byte, testValueBytes), 0
 	for range testValues {
-		held += len(n.reserveResponse(lease, wire.KindRead, nil, response, 0))
+		held += len(n.ReserveResponse(lease, wire.KindRead, nil, response, 0))
 	}
 	if held < testBudgetBytes/4*3 || held > testBudgetBytes {
 		t.Errorf("responses of %d bytes were kept", held)

@@ -20,15 +20,15 @@ import (
 // The last argument of wire.AppendError and wire.AppendOpError says whether the request may have
 // written something.
 
-// executeFunc executes requests concurrently, and stores their responses at the same indexes. It
-// discards a response that does not fit in room as soon as it arrives.
-type executeFunc func(ctx context.Context, reqs, resps [][]byte, room *responseRoom)
+// ExecuteFunc executes requests concurrently, and stores their responses at the same indexes. It
+// discards a response that does not fit in space as soon as it arrives.
+type ExecuteFunc func(ctx context.Context, reqs, resps [][]byte, space *ResponseSpace)
 
-// serveMulti serves a multi-key request with the function for its kind.
-func (n *Node) serveMulti(ctx context.Context, msg, dst []byte, read, write executeFunc) []byte {
+// ServeMulti serves a multi-key request with the function for its kind.
+func (n *Node) ServeMulti(ctx context.Context, msg, dst []byte, read, write ExecuteFunc) []byte {
 	reqs, err := wire.DecodeMulti(msg)
 	if err != nil {
-		n.malformed.Add(1)
+		n.Counters.Malformed.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
 	kind := wire.Kind(msg[0])
@@ -41,17 +41,17 @@ func (n *Node) serveMulti(ctx context.Context, msg, dst []byte, read, write exec
 	return wire.AppendMultiResponse(dst, kind, resps)
 }
 
-// responseRoom counts the bytes that remain in the response to a multi-key read. The count becomes
-// negative when a read does not fit. A nil responseRoom is unlimited.
-type responseRoom struct {
+// ResponseSpace counts the bytes that remain in the response to a multi-key read. The count becomes
+// negative when a read does not fit. A nil ResponseSpace is unlimited.
+type ResponseSpace struct {
 	atomic.Int64
 	lease *budget.Lease // holds the responses that fit
 }
 
-// take reserves room for resp, and reports whether it fits. A read that was refused for overload is
-// omitted like one that does not fit. In both cases the room becomes negative, so that readInWaves
-// starts no further reads.
-func (r *responseRoom) take(resp []byte) bool {
+// Take reserves space for resp, and reports whether it fits. A read that was refused for overload
+// is omitted like one that does not fit. In both cases the space becomes negative, so that
+// readInWaves starts no further reads.
+func (r *ResponseSpace) Take(resp []byte) bool {
 	if r == nil {
 		return true
 	}
@@ -74,20 +74,20 @@ const (
 // a value is unknown until it has been read, so the reads start in waves that are expected to fit,
 // judging by the previous wave of the same request. No wave starts after half of the time, because
 // its reads might time out, whereas the client repeats omitted reads with a timeout of their own.
-func readInWaves(ctx context.Context, reqs, resps [][]byte, read executeFunc) {
-	room := responseRoom{lease: budget.LeaseOf(ctx)}
-	room.Store(wire.MaxMultiBytes)
+func readInWaves(ctx context.Context, reqs, resps [][]byte, read ExecuteFunc) {
+	space := ResponseSpace{lease: budget.LeaseOf(ctx)}
+	space.Store(wire.MaxMultiBytes)
 	halfTime := time.Now().Add(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)) / 2)
-	for n := firstWaveKeys; len(reqs) > 0 && room.Load() > 0; {
+	for n := firstWaveKeys; len(reqs) > 0 && space.Load() > 0; {
 		n = min(n, len(reqs))
-		before := room.Load()
-		read(ctx, reqs[:n], resps[:n], &room)
+		before := space.Load()
+		read(ctx, reqs[:n], resps[:n], &space)
 		if time.Now().After(halfTime) {
 			return
 		}
 		reqs = reqs[n:]
 		resps = resps[n:]
-		left := max(room.Load(), 0)
+		left := max(space.Load(), 0)
 		mean := max((before-left)/int64(n), 1)
 		n = min(max(int(left/mean), 1), waveGrowth*n, maxWaveKeys)
 	}
@@ -96,27 +96,27 @@ func readInWaves(ctx context.Context, reqs, resps [][]byte, read executeFunc) {
 // serveMulti serves a multi-key request on a cluster member.
 func (c *Cluster) serveMulti(ctx context.Context, msg, dst []byte) []byte {
 	if err := c.checkServing(); err != nil {
-		c.node.refused.Add(1)
+		c.node.Counters.Refused.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
 	deadline := wire.DeadlineOf(ctx, wire.DefaultTimeout)
-	execute := func(ctx context.Context, reqs, resps [][]byte, room *responseRoom) {
+	execute := func(ctx context.Context, reqs, resps [][]byte, space *ResponseSpace) {
 		c.awaitEviction(ctx, reqs...)
-		c.callCoreAll(deadline, reqs, resps, room)
+		c.callCoreAll(deadline, reqs, resps, space)
 	}
-	return c.node.serveMulti(ctx, msg, dst, execute, execute)
+	return c.node.ServeMulti(ctx, msg, dst, execute, execute)
 }
 
 // callCoreAll passes requests to the core as one batch, and waits for their responses, which arrive
 // by the deadline.
-func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, room *responseRoom) {
+func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, space *ResponseSpace) {
 	var pending sync.WaitGroup
 	started := make([][]byte, 0, len(reqs))
 	deadlines := make([]time.Time, 0, len(reqs))
 	answers := make([]func([]byte), 0, len(reqs))
 	for i, req := range reqs {
 		if resp, ok := c.TryCall(req, nil); ok {
-			if room.take(resp) {
+			if space.Take(resp) {
 				resps[i] = resp
 			}
 			continue
@@ -125,7 +125,7 @@ func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, room *re
 		started = append(started, req)
 		deadlines = append(deadlines, deadline)
 		answers = append(answers, func(resp []byte) {
-			if room.take(resp) {
+			if space.Take(resp) {
 				resps[i] = bytes.Clone(resp) // it is valid only during this call
 			}
 			pending.Done()
@@ -144,13 +144,13 @@ func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, room *re
 const maxMultiWorkers = 64
 
 // serveOps executes requests concurrently on a standalone node.
-func (n *Node) serveOps(ctx context.Context, reqs, resps [][]byte, room *responseRoom) {
+func (n *Node) serveOps(ctx context.Context, reqs, resps [][]byte, space *ResponseSpace) {
 	var workers sync.WaitGroup
 	var next atomic.Int64
 	for range min(len(reqs), maxMultiWorkers) {
 		workers.Go(func() {
 			for i := int(next.Add(1)) - 1; i < len(reqs); i = int(next.Add(1)) - 1 {
-				if resp := n.serveOp(ctx, reqs[i], nil); room.take(resp) {
+				if resp := n.serveOp(ctx, reqs[i], nil); space.Take(resp) {
 					resps[i] = resp
 				}
 			}
@@ -161,7 +161,7 @@ func (n *Node) serveOps(ctx context.Context, reqs, resps [][]byte, room *respons
 
 // serveWrites executes writes on a standalone node. It applies those of unversioned keys without a
 // sync, and then gives them the strictest durability that any of them requests.
-func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte, _ *responseRoom) {
+func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte, _ *ResponseSpace) {
 	var others [][]byte
 	var otherIndexes, unsynced []int
 	strictest := lsm.NoSync

@@ -37,8 +37,8 @@ func isYieldingPage(req, resp []byte) bool {
 	return err == nil && hasMore
 }
 
-// yieldPage delays the response to a full page, whose request began at the given time, if it
+// YieldPage delays the response to a full page, whose request began at the given time, if it
 // belongs to a long scan.
-func (n *Node) yieldPage(ctx context.Context, began time.Time, bytes int) {
+func (n *Node) YieldPage(ctx context.Context, began time.Time, bytes int) {
 	n.background.YieldPage(ctx, wire.DeadlineOf(ctx, wire.DefaultTimeout), bytes, time.Since(began))
 }

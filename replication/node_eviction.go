@@ -33,7 +33,7 @@ func (n *Node) EvictionStatus() EvictionStatus { return EvictionStatus(n.evictor
 
 // evictionStore implements eviction.Store, which documents the methods, for a standalone node and
 // for a cluster member. Only a member has floors, which evict many keys at once; see
-// cluster_floor.go.
+// Leaders.
 type evictionStore struct{ Storage }
 
 func (s evictionStore) Caches() ring.CacheBuckets { return s.node.caches() }
@@ -45,10 +45,10 @@ func (s evictionStore) Now() time.Time { return s.node.Now() }
 const maxSweepWait = time.Minute
 
 func (s evictionStore) FlushDeletes(ctx context.Context) (err error) {
-	if c := s.node.member; c != nil {
+	if m := s.node.member; m != nil {
 		limited, cancel := context.WithTimeout(ctx, maxSweepWait)
 		defer cancel()
-		err = c.awaitSweeps(limited)
+		err = m.Leaders.AwaitSweeps(limited)
 	}
 	return errors.Join(err, s.node.db.Flush())
 }
@@ -64,22 +64,11 @@ func (s evictionStore) Reclaim(ctx context.Context, prefix []byte) error {
 	return s.node.db.Compact(ctx, index, replica.PrefixEnd(index))
 }
 
-// Partitions lists first the partitions that this node usually leads, as their first owner.
 func (s evictionStore) Partitions() []ring.Partition {
-	c := s.node.member
-	if c == nil {
-		return []ring.Partition{0}
+	if m := s.node.member; m != nil {
+		return m.Leaders.Partitions()
 	}
-	var own, others []ring.Partition
-	place := c.placement()
-	for part := range ring.Partition(ring.Partitions) {
-		if place.Owners(part)[0] == c.options.Self {
-			own = append(own, part)
-		} else {
-			others = append(others, part)
-		}
-	}
-	return append(own, others...)
+	return []ring.Partition{0}
 }
 
 func (s evictionStore) Records(ctx context.Context, prefix []byte, first, last ring.Partition,
@@ -118,19 +107,16 @@ func (s evictionStore) Records(ctx context.Context, prefix []byte, first, last r
 func (s evictionStore) Transact(ctx context.Context, txn *wire.Txn) error {
 	ctx, cancel := context.WithTimeout(ctx, wire.DefaultTimeout)
 	defer cancel()
-	if c := s.node.member; c != nil {
-		request := wire.NewTransact(txn).AppendTo(nil)
-		response, _ := LocalCaller{c}.Call(ctx, request, nil) // the response encodes any error
-		_, err := wire.DecodeResponse(response)
-		return err
+	if m := s.node.member; m != nil {
+		return m.Leaders.Transact(ctx, txn)
 	}
 	_, err := s.node.store.Transact(ctx, txn)
 	return err
 }
 
 func (s evictionStore) Round(part ring.Partition) uint64 {
-	if c := s.node.member; c != nil {
-		return c.replica.PromisedRound(part)
+	if m := s.node.member; m != nil {
+		return m.Leaders.Round(part)
 	}
 	return 0
 }
@@ -148,8 +134,8 @@ func (s evictionStore) ConfirmLeader(ctx context.Context, bucket string,
 }
 
 func (s evictionStore) Floor(bucket string, part ring.Partition) cas.At {
-	if c := s.node.member; c != nil {
-		return c.floorOf(bucket, part)
+	if m := s.node.member; m != nil {
+		return m.Leaders.Floor(bucket, part)
 	}
 	return 0
 }
@@ -159,7 +145,7 @@ func (s evictionStore) RaiseFloor(ctx context.Context, bucket string, part ring.
 	if s.node.member == nil {
 		return 0, 0, errors.ErrUnsupported
 	}
-	keys, bytes, err = s.node.member.evictUpTo(ctx, bucket, part, upTo, idle)
+	keys, bytes, err = s.node.member.Leaders.RaiseFloor(ctx, bucket, part, upTo, idle)
 	if errors.Is(err, wire.ErrBadRequest) { // the cluster is held below ring.LRUCaches
 		err = errors.ErrUnsupported
 	}

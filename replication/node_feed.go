@@ -55,7 +55,7 @@ func (c *Cluster) await(ctx context.Context, req []byte) []byte {
 	case resp := <-answer:
 		return resp
 	case <-ctx.Done():
-	case <-c.node.drained.Done():
+	case <-c.node.Draining():
 	}
 	return []byte{byte(wire.StatusOK)}
 }

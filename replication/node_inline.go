@@ -33,7 +33,8 @@ func (n *Node) TryCall(req, dst []byte) ([]byte, bool) {
 		start := time.Now()
 		resp, ok := n.tryWrite(req, dst)
 		if ok {
-			n.ops[kind].Record(time.Since(start), wire.Status(resp[len(dst)]) == wire.StatusOK)
+			isOK := wire.Status(resp[len(dst)]) == wire.StatusOK
+			n.Counters.Ops[kind].Record(time.Since(start), isOK)
 		}
 		return resp, ok
 	}
@@ -56,22 +57,22 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 		resp = wire.AppendError(dst, err, false)
 	}
 
-	n.ops[wire.KindGet].Record(time.Since(start), true)
+	n.Counters.Ops[wire.KindGet].Record(time.Since(start), true)
 	n.evictor.Touch(r.Key)
-	n.watch.Note(r.Key, len(resp)-len(dst))
+	n.Counters.Keys.Note(r.Key, len(resp)-len(dst))
 	return resp, true
 }
 
 // tryRead is tryGet for a request in the cluster protocol.
 func (n *Node) tryRead(req, dst []byte) ([]byte, bool) {
 	op, err := wire.DecodeOp(req)
-	if err != nil || n.cluster != nil || n.checkOp(&op) != nil || op.Synced {
+	if err != nil || n.member != nil || n.checkOp(&op) != nil || op.Synced {
 		return dst, false
 	}
 
 	start := time.Now()
-	buf := readBuffers.Get().(*[readBufferBytes]byte)
-	defer readBuffers.Put(buf)
+	buf := ReadBuffers.Get().(*[ReadBufferBytes]byte)
+	defer ReadBuffers.Put(buf)
 
 	var one [1]version.Sibling
 	values, done := n.store.TryRead(one[:0], buf[:0], op.Key, start.UnixMilli())
@@ -80,8 +81,8 @@ func (n *Node) tryRead(req, dst []byte) ([]byte, bool) {
 	}
 
 	resp := n.appendValues(dst, &op, values, start.UnixMilli())
-	n.ops[wire.KindGet].Record(time.Since(start), true)
-	n.watch.Note(op.Key, len(resp)-len(dst))
+	n.Counters.Ops[wire.KindGet].Record(time.Since(start), true)
+	n.Counters.Keys.Note(op.Key, len(resp)-len(dst))
 	return resp, true
 }
 
@@ -102,7 +103,7 @@ func (n *Node) TryDefer(req, dst []byte) (resp []byte, tag byte, ok bool) {
 // first.
 func (n *Node) tryWriteOp(req, dst []byte) ([]byte, bool) {
 	op, err := wire.DecodeOp(req)
-	if err != nil || n.cluster != nil || n.checkOp(&op) != nil {
+	if err != nil || n.member != nil || n.checkOp(&op) != nil {
 		return dst, false
 	}
 	if op.HasContext || op.Tombstone || op.Ends() {
@@ -175,7 +176,7 @@ func (n *Node) tryApply(r *wire.Request) (done bool, err error) {
 	if !done || (err != nil && !errors.Is(err, lsm.ErrInDoubt)) {
 		return false, nil
 	}
-	n.watch.NoteWrites(r)
+	n.Counters.Keys.NoteWrites(r)
 	return true, err
 }
 
@@ -194,7 +195,7 @@ func (n *Node) Settle(tags []byte, arrived []time.Time) (instead []byte) {
 	err := standalone.Sync(n.db, d)
 	now := time.Now()
 	for i, tag := range tags {
-		n.ops[tag&^syncTag].Record(now.Sub(arrived[i]), err == nil)
+		n.Counters.Ops[tag&^syncTag].Record(now.Sub(arrived[i]), err == nil)
 	}
 	if err == nil {
 		return nil

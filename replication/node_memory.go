@@ -16,14 +16,14 @@ import (
 // standalone.readMemory, Cluster.doWithinBudget and env.Env.Retain. The response is then added to
 // the caller's budget.Lease, where it stays until the caller has sent it.
 
-// reserveResponse adds the response in out[len(dst):] to a lease, and returns out, or an error
+// ReserveResponse adds the response in out[len(dst):] to a lease, and returns out, or an error
 // response if there is no memory for it. There are three cases:
 //
 //   - The request is not a read. Its response is always kept.
 //   - The response to a read is larger than reservedAbove. The read has then had a reservation,
 //     which the lease takes over.
 //   - The response to a read is smaller. It is kept only if it fits.
-func (n *Node) reserveResponse(l *budget.Lease, kind wire.Kind, dst, out []byte,
+func (n *Node) ReserveResponse(l *budget.Lease, kind wire.Kind, dst, out []byte,
 	reservedAbove int) []byte {
 	size := len(out) - len(dst)
 	isRead := kind == wire.KindGet || kind == wire.KindRead || kind == wire.KindPage
@@ -50,7 +50,7 @@ func (n *Node) reserveResponse(l *budget.Lease, kind wire.Kind, dst, out []byte,
 // There, takeOver fails if the whole budget is exceeded.
 func (n *Node) takeOver(l *budget.Lease, size int) bool {
 	l.Add(size)
-	if l == nil || n.cluster != nil {
+	if l == nil || n.member != nil {
 		return true
 	}
 	if m := n.options.Memory.Metrics(); m.UsedBytes > m.LimitBytes {
@@ -83,7 +83,7 @@ func (n *Node) page(ctx context.Context, newIter iterFunc, r *wire.Request, dst 
 		return out, err
 	})
 	if isFull && r.Entries == sender.YieldingLimit {
-		n.yieldPage(ctx, began, len(out)-len(dst))
+		n.YieldPage(ctx, began, len(out)-len(dst))
 	}
 	return out, err
 }

@@ -42,7 +42,8 @@ func OpenStoredAt(now time.Time, dbs ...*lsm.DB) (*Stored, error) {
 			return nil, errors.New("the data of a standalone node cannot be merged with other data")
 		}
 		if !isMember {
-			return &Stored{snapshot: PairsOf(db).store().SnapshotAt(s.now)}, nil
+			store := standalone.Open(db, standalone.Options{})
+			return &Stored{snapshot: store.SnapshotAt(s.now)}, nil
 		}
 
 		self, topology, err := StoredCluster(db)
@@ -103,7 +104,7 @@ func (s *Stored) Each(lower, upper []byte,
 		return offlinemerge.Each(s.members, s.now, inRange)
 	}
 
-	it := s.snapshot.Iter(bound(lower), bound(upper))
+	it := s.snapshot.Iter(EngineBound(lower), EngineBound(upper))
 	for it.Next() {
 		if err := fn(it.Key(), it.Values()); err != nil {
 			return errors.Join(err, it.Close())

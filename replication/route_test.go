@@ -81,14 +81,14 @@ func TestCacheAndCheckpointMessagesOfOutsidersAreRejected(t *testing.T) {
 	}
 	receive("n9", c.core.Env.Mark)
 	receive("n2", c.core.Env.Mark+1)
-	if n := c.Counts().FromNonMembers; n != 2 || c.isAnyCacheFull() || c.node.malformed.Load() != 0 {
+	if n := c.Counts().FromNonMembers; n != 2 || c.isAnyCacheFull() || c.node.Counters.Malformed.Load() != 0 {
 		t.Errorf("%d messages from non-members are counted, or a message was handled", n)
 	}
 	receive("n3", c.core.Env.Mark)
 	if c.core.FullCaches.Until("n3") == 0 || c.core.FullCaches.Until("n2") != 0 {
 		t.Error("the announcement of a member was not recorded for it alone")
 	}
-	if n := c.node.malformed.Load(); n != 1 {
+	if n := c.node.Counters.Malformed.Load(); n != 1 {
 		t.Errorf("the checkpoint service received %d empty messages, want 1", n)
 	}
 }

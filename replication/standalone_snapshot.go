@@ -14,11 +14,11 @@ import (
 func (n *Node) serveSnapshot(ctx context.Context, msg, dst []byte) []byte {
 	r, err := wire.DecodeSnapshotRequest(msg)
 	if err != nil {
-		n.malformed.Add(1)
+		n.Counters.Malformed.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
 	if n.draining.Load() {
-		n.refused.Add(1)
+		n.Counters.Refused.Add(1)
 		return wire.AppendError(dst, wire.ErrDraining, false)
 	}
 
@@ -30,7 +30,7 @@ func (n *Node) serveSnapshot(ctx context.Context, msg, dst []byte) []byte {
 
 	start := time.Now()
 	out, err := n.executeSnapshot(ctx, &r, append(dst, byte(wire.StatusOK)))
-	n.ops[kind].Record(time.Since(start), err == nil)
+	n.Counters.Ops[kind].Record(time.Since(start), err == nil)
 	if err != nil {
 		return wire.AppendError(dst, err, false)
 	}

@@ -290,7 +290,7 @@ func TestTxnCountsKeyOnce(t *testing.T) {
 		if err != nil || txns == 1000*sampleEvery {
 			t.Fatalf("after %d transactions the rate is %v: %v", txns, last, err)
 		}
-		f := node.watch.Report(before)
+		f := node.Counters.Keys.Report(before)
 		if f == nil {
 			last = 0
 			continue

@@ -14,12 +14,12 @@ import (
 	"kvd/replication/wire"
 )
 
-// usersStore holds the user policy of a standalone node or a cluster member.
-type usersStore interface {
-	// policy returns the current policy, or an error if the node does not have it.
-	policy() (*access.Policy, error)
-	// change returns an error that matches wire.ErrInDoubt if the change may have been made.
-	change(ctx context.Context, c access.Change) (wire.UsersResponse, error)
+// UsersStore holds the user policy of a standalone node or a cluster member.
+type UsersStore interface {
+	// Policy returns the current policy, or an error if the node does not have it.
+	Policy() (*access.Policy, error)
+	// Change returns an error that matches wire.ErrInDoubt if the change may have been made.
+	Change(ctx context.Context, c access.Change) (wire.UsersResponse, error)
 }
 
 // Guard returns the guard that holds the node's users. See [NodeOptions].
@@ -29,11 +29,11 @@ func (n *Node) Guard() *access.Guard { return n.options.Guard }
 func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 	r, err := wire.DecodeUsersRequest(req)
 	if err != nil {
-		n.malformed.Add(1)
+		n.Counters.Malformed.Add(1)
 		return wire.AppendError(dst, err, false) // false: nothing can have been written
 	}
 	if n.draining.Load() {
-		n.refused.Add(1)
+		n.Counters.Refused.Add(1)
 		return wire.AppendError(dst, wire.ErrDraining, false)
 	}
 
@@ -41,7 +41,7 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 	var resp wire.UsersResponse
 	switch {
 	case r.Change != nil:
-		resp, err = n.users.change(ctx, *r.Change)
+		resp, err = n.users.Change(ctx, *r.Change)
 	case r.NeedsAdmin():
 		resp, err = n.listUsers(&r)
 	default:
@@ -56,7 +56,7 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 		}
 	}
 
-	n.ops[wire.KindUsers].Record(time.Since(start), err == nil)
+	n.Counters.Ops[wire.KindUsers].Record(time.Since(start), err == nil)
 	if err != nil {
 		return wire.AppendUsersError(dst, err, false)
 	}
@@ -71,7 +71,7 @@ const (
 )
 
 func (n *Node) listUsers(r *wire.UsersRequest) (wire.UsersResponse, error) {
-	p, err := n.users.policy()
+	p, err := n.users.Policy()
 	resp := wire.NewUsersResponse(p)
 	if !r.List {
 		if u, ok := p.User(r.Name); ok {
@@ -93,12 +93,12 @@ func (n *Node) listUsers(r *wire.UsersRequest) (wire.UsersResponse, error) {
 	return resp, err
 }
 
-// standaloneUsers is the usersStore of a standalone node.
+// standaloneUsers is the UsersStore of a standalone node.
 type standaloneUsers struct{ users *standalone.Users }
 
-func (s standaloneUsers) policy() (*access.Policy, error) { return s.users.Policy() }
+func (s standaloneUsers) Policy() (*access.Policy, error) { return s.users.Policy() }
 
-func (s standaloneUsers) change(_ context.Context, c access.Change) (wire.UsersResponse, error) {
+func (s standaloneUsers) Change(_ context.Context, c access.Change) (wire.UsersResponse, error) {
 	p, err := s.users.Change(c)
 	// Only wire.ErrInDoubt is wrapped, so that the cause cannot give the response another status.
 	if errors.Is(err, lsm.ErrInDoubt) {
@@ -107,10 +107,10 @@ func (s standaloneUsers) change(_ context.Context, c access.Change) (wire.UsersR
 	return wire.NewUsersResponse(p), err
 }
 
-// memberUsers is the usersStore of a cluster member.
+// memberUsers is the UsersStore of a cluster member.
 type memberUsers struct{ c *Cluster }
 
-func (m memberUsers) policy() (*access.Policy, error) {
+func (m memberUsers) Policy() (*access.Policy, error) {
 	m.c.mu.Lock()
 	defer m.c.mu.Unlock()
 	if u := &m.c.core.Topology.Users; !u.IsCurrent() || u.Guard().Stale() {
@@ -120,10 +120,10 @@ func (m memberUsers) policy() (*access.Policy, error) {
 	return m.c.node.Guard().Policy(), nil
 }
 
-// change runs the change in the control shard, the part of the core that handles the topology and
+// Change runs the change in the control shard, the part of the core that handles the topology and
 // the users (see Cluster), and waits for the outcome. It passes the change already decoded, because
 // decoding a large one would hold up that shard.
-func (m memberUsers) change(ctx context.Context, change access.Change) (resp wire.UsersResponse,
+func (m memberUsers) Change(ctx context.Context, change access.Change) (resp wire.UsersResponse,
 	err error) {
 	c := m.c
 	left := min(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)), core.MaxRequestTime)
