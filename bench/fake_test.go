@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 )
 
-// fake is a store in memory. Its hooks let a test stand in the way of every operation.
+// fake is a store in memory. Its hooks let a test intercept every operation.
 type fake struct {
 	mu    sync.Mutex
 	pairs map[string][]byte

@@ -94,7 +94,7 @@ func TestLedger(t *testing.T) {
 	}
 	one := l.begin(2)
 	l.acknowledge(2, one)
-	two := l.begin(2) // under way
+	two := l.begin(2) // in progress
 	floor := l.floor(2)
 	for _, c := range []struct {
 		version uint64

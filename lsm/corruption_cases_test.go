@@ -301,7 +301,7 @@ func TestCorruptTableLeavesNoFilesBehind(t *testing.T) {
 	if err := db.Compact(t.Context(), nil, nil); err == nil {
 		t.Fatal("a compaction of damaged tables succeeds")
 	}
-	met := uint64(0) // damage, by compactions
+	met := uint64(0) // corruption, by compactions
 	for round := range 15 {
 		if round == 5 {
 			met = db.Metrics().Corruptions
@@ -316,7 +316,7 @@ func TestCorruptTableLeavesNoFilesBehind(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := db.Compact(t.Context(), []byte("more"), nil); err != nil {
-			t.Fatal(err) // there is no damage in that range
+			t.Fatal(err) // there is no corruption in that range
 		}
 		if err := db.Compact(t.Context(), nil, nil); err == nil {
 			t.Fatal("a compaction of damaged tables succeeds")

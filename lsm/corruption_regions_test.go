@@ -224,7 +224,7 @@ func (s *specimen) demands(files map[string][]byte) demand {
 		switch {
 		case !there && first:
 			return demand{find: true, harmful: true}
-		case !there: // it had nothing that anybody vouches for
+		case !there: // it had nothing that a later record vouches for
 		case !headerServes(data, s.files[name]):
 			return demand{find: true, harmful: true}
 		case !bytes.Equal(data[:min(len(data), wal.HeaderBytes)], s.files[name][:wal.HeaderBytes]):

@@ -137,7 +137,7 @@ func raise(n *atomic.Uint64, to sstable.Seq) {
 	}
 }
 
-// settle orders the commits. No writer is under way.
+// settle orders the commits. No write is in progress.
 func (h *crashHistory) settle() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -477,7 +477,7 @@ func (r *crashRun) checkpoint() error {
 	r.copies++
 	c := &crashCopy{Dir: fmt.Sprintf("copy%d", r.copies), Seq: r.h.last()}
 	r.did("checkpoint")
-	// The map is read by those who examine images, and nobody does now.
+	// The map is read by those who examine images, and none does now.
 	r.h.copies = maps.Clone(r.h.copies)
 	r.h.copies[c.Dir] = c.Seq
 	r.h.copy.Store(c)

@@ -52,7 +52,7 @@ func (o crashOptions) open(dir string, fsys vfs.FS, readOnly bool) (*DB, *crashL
 }
 
 // crashLog collects warnings and errors. After a loss of power only two are in order: that of a torn
-// tail, and that of an unfinished file which is too damaged to be told from another program's.
+// tail, and that of an unfinished file which is too corrupt to be told from another program's.
 type crashLog struct {
 	mu    sync.Mutex
 	lines []string
@@ -328,7 +328,7 @@ func (r *recoveryExam) open(fsys vfs.FS, result *crashResult) (err error) {
 	return nil
 }
 
-// verified looks at what Verify said of the image: a crash is not damage.
+// verified looks at what Verify said of the image: a crash is not corruption.
 func (r *recoveryExam) verified(v Verification, err error, seq sstable.Seq) error {
 	if errors.Is(err, fs.ErrNotExist) && seq == 0 {
 		return nil // the power failed before there was a database

@@ -66,7 +66,7 @@ func TestDatabaseStaysWhereItWasOpened(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		open  string            // the path it is opened by, from home
-		moved func(root string) // what happens then; other/data is the database of somebody else
+		moved func(root string) // what happens then; other/data is another database
 		at    string            // where it is afterwards
 		other string            // and where the other one
 	}{

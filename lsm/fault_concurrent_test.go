@@ -74,7 +74,7 @@ type faultCrowd struct {
 	fired    atomic.Pointer[vfs.Op]
 	after    atomic.Int32
 	evicted  atomic.Bool
-	readOnly atomic.Bool // somebody was told so
+	readOnly atomic.Bool // a caller was told so
 
 	running, hit [commitPaths]atomic.Int32 // commits in progress: now, and at the first fault
 
@@ -178,7 +178,7 @@ func (c *faultCrowd) test(t *testing.T) {
 	})
 }
 
-// meet has everybody at work at the same time.
+// meet has all goroutines at work at the same time.
 func (c *faultCrowd) meet() {
 	var wg sync.WaitGroup
 	for i := range c.ledgers {

@@ -313,7 +313,7 @@ func testUnknownEdit(t *testing.T, do func(*DB) error, mode vfs.CrashMode) {
 	}
 	db.segments.Files.Lock() // a log segment whose name is not durable may give its number away
 	after := mem.Crash(nil, mode)
-	past.Store(true) // what this life does now is not on the disk of the next
+	past.Store(true) // what this incarnation does now is not on the disk of the next
 	db.segments.Files.Unlock()
 	fail.Store(false)
 	if err := db.Close(); !errors.Is(err, ErrReadOnly) {

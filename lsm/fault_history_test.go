@@ -23,7 +23,7 @@ type faultWrite struct {
 	held      faultHold
 }
 
-// faultFate is what has become of a write as far as anybody was told.
+// faultFate is what has become of a write as far as any caller was told.
 type faultFate uint8
 
 const (

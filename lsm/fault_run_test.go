@@ -144,8 +144,7 @@ func (r *faultRun) ofFrames(o vfs.Op) bool {
 }
 
 // runFaultCase runs one case and tells observe, if not nil, of each operation. A bubble of
-// testing/synctest makes the waits for room take no time, and reports it when everybody waits for
-// ever.
+// testing/synctest makes the waits for free space take no time, and reports a deadlock.
 func runFaultCase(t *testing.T, c faultCase, observe func(*faultRun, vfs.Op)) *faultRun {
 	watchdog := time.AfterFunc(time.Minute, func() { // in the time of the machine
 		buf := make([]byte, 1<<20)
@@ -156,7 +155,7 @@ func runFaultCase(t *testing.T, c faultCase, observe func(*faultRun, vfs.Op)) *f
 	r.observe = observe
 	synctest.Test(t, func(t *testing.T) {
 		r.t = t
-		defer func() { // so that a failure is not buried under a deadlock
+		defer func() { // so that a failure is not hidden by a deadlock
 			r.cleared.Store(true)
 			if r.pin != nil {
 				_ = r.pin.Close()

@@ -72,8 +72,8 @@ func TestVerdictOnEachFailure(t *testing.T) {
 		fail func(vfs.Op) bool
 		do   func(*DB) error
 		err  error
-		// While it fails and nobody writes: a log that was full is replaced at once, and that a
-		// manifest has no room hits nobody before the next flush.
+		// While it fails and there are no writes: a log that was full is replaced at once, and that a
+		// manifest has no space affects no write before the next flush.
 		want string
 		then string // when it does not any more
 	}{

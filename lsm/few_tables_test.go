@@ -162,7 +162,7 @@ func TestOpenOverlapsItsReads(t *testing.T) {
 	})
 }
 
-// Allocated bytes stand in for CPU time, which depends on the machine.
+// Allocated bytes are a proxy for CPU time, which depends on the machine.
 func TestFlushAndMetricsDoNotVisitAllTables(t *testing.T) {
 	allocated := func(pairs int) (minimum uint64) {
 		db, _ := manyTables(t, pairs, 1<<10)

@@ -32,7 +32,7 @@ func keysOfManySteps() []sstable.Key {
 	return keys
 }
 
-// turnsDuring returns how often somebody else had the only processor while f ran.
+// turnsDuring returns how often another goroutine had the only processor while f ran.
 func turnsDuring(f func()) (n int) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	stop, stopped := make(chan struct{}), make(chan struct{})

@@ -220,6 +220,6 @@ func (s *scrubbed) reopen(fsys vfs.FS, log *bytes.Buffer, period time.Duration) 
 	o.CacheBytes, o.ScrubPeriod = -1, period
 	o.Logger = slog.New(slog.NewTextHandler(log, nil))
 	s.db = mustOpen(s.t, "data", o)
-	time.Sleep(time.Minute) // what is done to the tree when nobody writes
+	time.Sleep(time.Minute) // for the compactions of an idle database
 	synctest.Wait()
 }

@@ -175,7 +175,7 @@ func TestMetricsDuringStall(t *testing.T) {
 		}
 		done <- err
 	}()
-	stalled := func() bool { // the commit lock is held and nobody lets it go
+	stalled := func() bool { // the commit lock is held and is not released
 		if db.commit.TryLock() {
 			db.commit.Unlock()
 			return false

@@ -103,7 +103,7 @@ func newSalvageImage(t *testing.T, seed uint64) *salvageImage {
 }
 
 // writesBeyond counts the writes in the log that a database, now opened, has left out. A salvage
-// uses them when damage before them has it take everything that verifies.
+// uses them when corruption before them makes it take everything that verifies.
 func (m *salvageImage) writesBeyond(t *testing.T, opened vfs.FS) (n int) {
 	t.Helper()
 	db := mustOpen(t, salvageDir, tinyOptions(opened))
@@ -211,7 +211,7 @@ func tryContentsOf(t *testing.T, disk vfs.FS, dir string) (map[string]string, er
 	return got, errors.Join(it.Err(), it.Close(), db.Check())
 }
 
-// salvageCell is one way to damage an image.
+// salvageCell is one way to corrupt an image.
 type salvageCell struct {
 	what     string
 	corrupt  func(files map[string][]byte)
@@ -219,7 +219,7 @@ type salvageCell struct {
 	tail     bool // it may hit what nothing vouches for: the last frame of a log that was not closed
 }
 
-// salvageCells lists every unit of the image and the ways to damage it.
+// salvageCells lists every unit of the image and the ways to corrupt it.
 func (m *salvageImage) cells(r *rand.Rand) (cells []salvageCell) {
 	add := func(harmless bool, what string, corruption func(files map[string][]byte)) {
 		tail := m.crashed && (strings.Contains(what, datadir.LogSuffix) ||
@@ -284,7 +284,7 @@ func (m *salvageImage) cells(r *rand.Rand) (cells []salvageCell) {
 	return cells
 }
 
-// tableCells damages each part of a table: blocks are a few hundred bytes here.
+// tableCells corrupts each part of a table: blocks are a few hundred bytes here.
 func (m *salvageImage) tableCells(
 	base string, change func(harmless bool, base, what string, off, n int, with func([]byte)),
 ) {
@@ -345,7 +345,7 @@ func (m *salvageImage) tree(t *testing.T) (bases []string) {
 	return bases
 }
 
-// isBeyondSalvage reports whether the damage includes the manifest and every SSTable of the tree.
+// isBeyondSalvage reports whether the corruption includes the manifest and every SSTable of the tree.
 func (m *salvageImage) isBeyondSalvage(t *testing.T, corrupted map[string][]byte) bool {
 	t.Helper()
 	isIntact := func(base string) bool { return bytes.Equal(corrupted[base], m.files[base]) }
@@ -358,7 +358,7 @@ func (m *salvageImage) isBeyondSalvage(t *testing.T, corrupted map[string][]byte
 	return hasLostManifest && !slices.ContainsFunc(m.tree(t), isIntact)
 }
 
-// run damages a copy of the image, salvages it and checks the result.
+// run corrupts a copy of the image, salvages it and checks the result.
 func (m *salvageImage) run(t *testing.T, c salvageCell) {
 	t.Helper()
 	files := maps.Clone(m.files)
@@ -453,7 +453,7 @@ func (m *salvageImage) compare(t *testing.T, what string, got map[string]string,
 
 var salvageSeed = flag.Uint64("salvage.seed", 0, "run only the images of this seed, with all cells")
 
-// TestSalvage damages random databases in every unit, salvages them, and demands that all that is
+// TestSalvage corrupts random databases in every unit, salvages them, and demands that all that is
 // not listed as lost is exactly right, that nothing is invented, and that the source is unchanged.
 func TestSalvage(t *testing.T) {
 	testform.Slow(t)

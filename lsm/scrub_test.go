@@ -129,7 +129,7 @@ func (s *scrubbed) metrics() Metrics {
 // scrubGrace is what may come on top of a period: the plan is made anew 64 times in it.
 const scrubGrace = scrubTestPeriod / 32
 
-// TestScrubFindsAndHeals damages each kind of file, in the first and in the last part of it, and
+// TestScrubFindsAndHeals corrupts each kind of file, in the first and in the last part of it, and
 // demands that it is found within a period and healed from what memory has.
 func TestScrubFindsAndHeals(t *testing.T) {
 	sizeOf := func(s *scrubbed, name string) int64 {
@@ -248,7 +248,7 @@ func TestScrubCorruptBlock(t *testing.T) {
 		} else if d := report.Damages[0]; d.File != name || d.Offset != 0 || d.Healed {
 			t.Errorf("Scrub: %+v", d)
 		}
-		s.flip(name, 10) // somebody has put it right
+		s.flip(name, 10) // an operator has restored it
 		time.Sleep(scrubTestPeriod + scrubGrace)
 		if m = s.metrics(); m.Damaged != 0 {
 			for _, it := range s.db.scrub.items() {
@@ -443,7 +443,7 @@ func TestScrubOff(t *testing.T) {
 		o := tinyOptions(vfs.NewFault(s.disk, func(vfs.Op) error { ops.Add(1); return nil }))
 		o.ScrubPeriod = -1
 		s.db = mustOpen(t, "data", o)
-		time.Sleep(time.Minute) // what is done to the tree when nobody writes
+		time.Sleep(time.Minute) // for the compactions of an idle database
 		synctest.Wait()
 		before := ops.Load()
 		time.Sleep(365 * 24 * time.Hour)
@@ -697,7 +697,7 @@ func (a *afterSize) Size(name string) (int64, error) {
 	return n, err
 }
 
-// TestScrubOfGrowingLog: a log that grows after the scrub has looked at its size is not damaged.
+// TestScrubOfGrowingLog: a log that grows after the scrub has looked at its size is not corrupt.
 func TestScrubOfGrowingLog(t *testing.T) {
 	fsys := &afterSize{FS: vfs.NewMem()}
 	db := mustOpen(t, "data", Options{FS: fsys, ScrubPeriod: -1})

@@ -19,7 +19,7 @@ var (
 	coldOverwrite = flag.Duration("cold-overwrite", 0, "how long BenchmarkCold overwrites in the end")
 )
 
-// BenchmarkCold loads pairs of 1 KB, of which nobody reads nine tenths, moves those to a directory,
+// BenchmarkCold loads pairs of 1 KB, of which nine tenths are never read, moves those to a directory,
 // and prints what the disk has left, how many requests reads cost, and how long hot reads take
 // beside those of a copy without a tier, in turn. With -cold-overwrite keys are then overwritten at
 // random, as in BenchmarkColdWrites; in the copy for a quarter of the time, to save room.

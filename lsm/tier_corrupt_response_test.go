@@ -10,7 +10,7 @@ import (
 	"kvd/lsm/tier"
 )
 
-// lyingStore gives some wrong answers, and then none any more.
+// lyingStore gives some wrong responses, and then none any more.
 type lyingStore struct {
 	tier.Store
 	lies atomic.Int32 // left

@@ -15,7 +15,7 @@ import (
 var coldWindow = flag.Duration("cold-window", time.Second, "how long BenchmarkColdWrites writes in turn")
 
 // BenchmarkColdWrites overwrites keys at random in two databases in turn, of which one has a tier:
-// all its tables begin there, and further ones move there for as long as somebody writes. It prints
+// all its tables begin there, and further ones move there for as long as writes continue. It prints
 // how many writes of each took longer than 50 ms, and the slowest.
 func BenchmarkColdWrites(b *testing.B) {
 	for b.Loop() {

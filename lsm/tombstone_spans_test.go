@@ -22,7 +22,7 @@ type queue struct {
 	feed     bool // one is put at the other end for each that is taken
 	flush    int  // after so many are taken; 0 never
 	snapshot bool // from before is open all the time
-	beside   bool // somebody writes elsewhere between any two steps
+	beside   bool // another writer writes elsewhere between any two steps
 	options  Options
 }
 
@@ -111,7 +111,7 @@ func (q *queue) consume(t *testing.T, n int) (moves int) {
 	return moves
 }
 
-// awaitMerges returns when neither a flush nor a merge is under way.
+// awaitMerges returns when neither a flush nor a merge is in progress.
 func awaitMerges(db *DB) {
 	for rests := false; !rests; time.Sleep(100 * time.Microsecond) {
 		db.mu.Lock()

@@ -168,7 +168,7 @@ func TestVerifyNamesEveryCorruptRegion(t *testing.T) {
 	}
 }
 
-// Verify lists what nothing needs, and takes none of it for damage.
+// Verify lists what nothing needs, and takes none of it for corruption.
 func TestVerifyListsLeftovers(t *testing.T) {
 	s := shaped(t, "reopened")
 	disk, err := s.disk(s.files)

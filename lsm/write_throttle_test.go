@@ -197,7 +197,7 @@ func TestLateFlushCausesNoStall(t *testing.T) {
 				if err := db.Put(fmt.Appendf(nil, "%08d", i), make([]byte, 1000), NoSync); err != nil {
 					t.Fatal(err)
 				}
-				if flushes.Load() > 3 { // nobody knows before how long one takes
+				if flushes.Load() > 3 { // the duration of a flush is unknown before
 					worst = max(worst, time.Since(began))
 				}
 			}

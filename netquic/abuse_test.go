@@ -274,7 +274,7 @@ func TestGarbageDatagrams(t *testing.T) {
 func TestBadServer(t *testing.T) {
 	id := identity(t)
 	for name, c := range map[string]struct {
-		greets bool // and then answers the call so
+		greets bool // and then responds to the call so
 		send   string
 		want   Reason
 	}{

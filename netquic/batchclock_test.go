@@ -75,8 +75,8 @@ func clockedPeer(t *testing.T, arrive timedEcho) clockedLink {
 		func(msg []byte) { nodes[0].peers.Send("n1", Request, msg) }}
 }
 
-// noResponseTimeout is the response time of a request that a peer ignores, and that a server answers after
-// all others.
+// noResponseTimeout is the response time of a request that a peer ignores, and that a server
+// responds to after all others.
 const noResponseTimeout = time.Second
 
 // TestBatchesFollowResponses sends requests at a fixed rate, and counts the writes to the stream and

@@ -49,7 +49,7 @@ func TestConcurrentCalls(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		waitFor(t, s, func(m Metrics) bool { return m.InFlight == 0 }) // an answer comes before that
+		waitFor(t, s, func(m Metrics) bool { return m.InFlight == 0 }) // the response comes before that
 		if m := s.Metrics(); m.Accepted != uint64(max(1, o.Connections)) {
 			t.Errorf("%+v", m)
 		}
@@ -99,7 +99,7 @@ func TestDeadlines(t *testing.T) {
 	h := handler(func(ctx context.Context, _, dst []byte) ([]byte, error) {
 		<-ctx.Done()
 		ended <- ctx.Err()
-		time.Sleep(time.Second) // an answer at the deadline might still be in time
+		time.Sleep(time.Second) // a response at the deadline might still be in time
 		return dst, nil
 	})
 	simulate(t, h, Options{}, Options{CallTimeout: 50 * time.Millisecond},
@@ -218,7 +218,7 @@ func TestLateResponses(t *testing.T) {
 func TestOverload(t *testing.T) {
 	for name, o := range map[string]Options{
 		"calls": {MaxInFlight: 3},
-		"bytes": {MaxInFlightBytes: 3*100 + 50}, // something for what is reserved for answers
+		"bytes": {MaxInFlightBytes: 3*100 + 50}, // something for what is reserved for responses
 	} {
 		t.Run(name, func(t *testing.T) {
 			release := make(chan struct{})

@@ -152,7 +152,7 @@ func TestAnnouncedSizeDoesNotTieUpMemory(t *testing.T) {
 	})
 }
 
-// amplifier answers every request at once, with a much larger response.
+// amplifier responds to every request at once, with a much larger response.
 type amplifier struct{ echo }
 
 func (amplifier) TryCall(_, dst []byte) ([]byte, bool) {

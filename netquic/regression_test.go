@@ -199,7 +199,7 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 	const requested, limit = 300, 32
 	var executed atomic.Int64
 	page := make([]byte, 1<<20)
-	taken := make(chan struct{}) // closed when all calls are: no answer makes a later one too many
+	taken := make(chan struct{}) // closed when all calls are: no response makes a later one too many
 	h := handler(func(_ context.Context, req, dst []byte) ([]byte, error) {
 		if string(req) == "small" {
 			return dst, nil
@@ -220,7 +220,7 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	var requests []byte
-	for i := range requested { // behind many small answers to requests of another kind
+	for i := range requested { // behind many small responses to requests of another kind
 		requests = appendRequest(requests, uint64(i), 60000, []byte("small"))
 	}
 	for i := range requested {

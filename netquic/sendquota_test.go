@@ -130,7 +130,7 @@ func TestQuotaWaitIsCancelable(t *testing.T) {
 		if n := len(s.got); n < 3*largeQuotaBytes {
 			t.Errorf("%d bytes were written", n)
 		}
-		for range 2 { // and two behind them who find no room before the lane ends
+		for range 2 { // and two behind them that find no space before the stream ends
 			go begin(t.Context(), time.Hour, nil)
 			synctest.Wait()
 		}

@@ -270,9 +270,9 @@ func TestReturningCallersJoinTheNextGroup(t *testing.T) {
 		}
 		const soon = maxJoinWait / 3
 		arrive(8, soon)
-		take(8, soon) // the first group knows of nobody else
+		take(8, soon) // the first group knows of no other
 		settled(8)
-		arrive(8, soon) // those answered
+		arrive(8, soon) // those that got a response
 		take(16, soon)
 		settled(0)
 		arrive(5, soon) // now all come back together, or almost

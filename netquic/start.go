@@ -12,7 +12,7 @@ type Starter interface {
 	// Start starts one or more requests that arrived together. It runs on the goroutine that reads
 	// their stream and must not block. The slices and requests are valid only during the call.
 	//
-	// For each request, the handler must call the matching function in `answers` exactly once, by
+	// For each request, the handler must call the matching function in responses exactly once, by
 	// the request's deadline. It may do so from any goroutine, even before Start returns. The
 	// function copies the response and never blocks.
 	//

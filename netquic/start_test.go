@@ -24,8 +24,8 @@ type starts struct {
 	largest int // size of the largest batch
 	total   int // number of started requests
 
-	bytes int          // of an answer of Call to such a request, else it says that it was called
-	given atomic.Int64 // such answers
+	bytes int          // of a response of Call to such a request, else it says that it was called
+	given atomic.Int64 // such responses
 }
 
 type startedCall struct {
@@ -164,7 +164,7 @@ func TestStartedCallsAreBatched(t *testing.T) {
 		id += maxSlots
 		return appendRequest(dst, id, 60000, []byte("s"))
 	}
-	for range 40 { // answers turn out small
+	for range 40 { // responses turn out small
 		if _, err := stream.Write(request(nil)); err != nil {
 			t.Fatal(err)
 		}
@@ -305,7 +305,7 @@ func TestStartedCallsOfSlowReader(t *testing.T) {
 	}
 	stop := make(chan struct{})
 	var wg sync.WaitGroup
-	wg.Go(func() { // answers at once whatever begins
+	wg.Go(func() { // responds at once to whatever begins
 		for {
 			h.mu.Lock()
 			begun := h.begun

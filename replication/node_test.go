@@ -22,7 +22,7 @@ import (
 // direct is a Caller without a network: it gives the request to the node as a transport would.
 type direct struct {
 	node *Node
-	fail error // instead of an answer, after the node has worked
+	fail error // instead of a response, after the node has worked
 }
 
 func (d *direct) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
@@ -272,7 +272,7 @@ func TestScanModel(t *testing.T) {
 	}
 }
 
-// repeating answers every request with the same bytes: a node that lies.
+// repeating responds to every request with the same bytes: a node that lies.
 type repeating struct{ answer []byte }
 
 func (r repeating) Call(_ context.Context, _, dst []byte) ([]byte, error) {

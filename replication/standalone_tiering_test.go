@@ -18,7 +18,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// hangingStore is an object store that stops to answer.
+// hangingStore is an object store that stops responding.
 type hangingStore struct {
 	tier.Store
 	hangs bool
@@ -32,8 +32,8 @@ func (s *hangingStore) ReadAt(ctx context.Context, name string, p []byte, off in
 	return s.Store.ReadAt(ctx, name, p, off)
 }
 
-// A node by itself takes every write that does not depend on what was there, whatever its object
-// store does. Whoever waited for that had the locks for which all others wait.
+// A standalone node takes every write that does not depend on what was there, whatever its object
+// store does. A request that waited for that had the locks for which all others wait.
 func TestAloneWhileItsObjectStoreHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, err := tier.OpenDir(t.TempDir())

@@ -120,7 +120,7 @@ func (u *upload) saveFiles(ctx context.Context) ([]File, error) {
 }
 
 // save uploads a file, unless it can reuse an existing object, and fills in f.Sum and f.Object. For
-// an SSTable that is lost or unreadable, it sets f.Damaged and leaves f.Object empty.
+// an SSTable that is lost or unreadable, it sets f.Corruption and leaves f.Object empty.
 func (u *upload) save(ctx context.Context, f *File) error {
 	if ok, err := u.reuseLast(ctx, f); ok || err != nil {
 		return err
@@ -212,7 +212,7 @@ func (u *upload) reuseLeftover(ctx context.Context, f *File) (ok bool, err error
 	return err == nil, err
 }
 
-// examine sets f.Bytes and f.Sum, and f.Damaged if the file is a corrupt SSTable. SSTables are
+// examine sets f.Bytes and f.Sum, and f.Corruption if the file is a corrupt SSTable. SSTables are
 // checked before the upload, because later backups reuse them without reading them again.
 func (u *upload) examine(ctx context.Context, f *File, file vfs.File) error {
 	u.diskSlot <- struct{}{}

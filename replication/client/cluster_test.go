@@ -20,7 +20,7 @@ import (
 
 // scriptedNode is a node as a ClusterClient sees it.
 type scriptedNode struct {
-	isUnreachable bool // nobody says so: its machine is off, or cut off
+	isUnreachable bool // without notice: its machine is off, or cut off
 	respond       func(op wire.Op) []byte
 
 	once   sync.Once
@@ -97,7 +97,7 @@ func scriptedClient(t *testing.T, nodes map[string]*scriptedNode, seed string) *
 	return c
 }
 
-// servesAll answers everything, with this ring.
+// servesAll serves every request, with this ring.
 func servesAll(ring []byte) func(op wire.Op) []byte {
 	return func(op wire.Op) []byte {
 		switch op.Kind {

@@ -196,8 +196,8 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 	at := slices.IndexFunc(m.Members, func(x wire.MemberState) bool {
 		return string(x.ID) == c.s.ID
 	})
-	// The bootstrap is complete once the version of the topology exceeds 1. Until
-	// then, an initial member reconstructs the first topology. In every other case the node joins.
+	// The bootstrap is complete once the version of the topology exceeds 1. Until then, an initial
+	// member reconstructs the first topology. In every other case the node joins.
 	if m.Version > 1 || at < 0 {
 		c.log.Info("found a running cluster; joining it", "address", addr, "cluster", r.Cluster)
 		c.seeds = append([]string{addr}, c.seeds...)

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Checks of redis-benchmark: see run. It ends when an answer is an error.
+# Checks of redis-benchmark: see run. It ends when a response is an error.
 failed=0
 check() { # name, arguments
 	if out=$(redis-benchmark -q -n 20000 -r 10000 "${@:2}" 2>&1); then

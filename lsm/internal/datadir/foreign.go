@@ -18,7 +18,7 @@ import (
 // stores also have files such as 000007.sst and MANIFEST-000001, and people number theirs by date.
 
 // ErrNotOwn means that the engine does not recognize a file. That is also so if a power loss has
-// damaged the beginning of an unfinished file. Keeping such a file only wastes its space.
+// corrupted the beginning of an unfinished file. Keeping such a file only wastes its space.
 var ErrNotOwn = errors.New("kvd does not recognize its contents, and does not need it; move it " +
 	"out of the data directory")
 

@@ -32,7 +32,7 @@ type holeVersion struct {
 	put bool
 }
 
-// holeModel has the steps of commits under way, in their order, and of scans.
+// holeModel has the steps of commits in progress, in their order, and of scans.
 type holeModel struct {
 	t        *testing.T
 	seed     uint64

@@ -76,9 +76,8 @@ func (c *Core) Health() stats.NodeHealth {
 	// Only the number of partitions is needed, so their sizes are given as 0.
 	h.MovingPartitions = c.Env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
 	h.StreamStatus = c.Topology.Reports.ExplainStreams()
-	// Known is the latest chosen topology. In version 1, the bootstrap has
-	// not yet recorded the disks of the voters. Before holds the previous voters while a change of
-	// voters is unfinished.
+	// Known is the latest chosen topology. In version 1, the bootstrap has not yet recorded the
+	// disks of the voters. Before holds the previous voters while a change of voters is unfinished.
 	h.VotersChanging = c.Env.Known.Version == 1 || len(c.Env.Known.Before) > 0
 	if c.Topology.Rebalancer.Coordinator() == c.Env.Self {
 		h.VotersChanging = h.VotersChanging || c.Topology.Rebalancer.WantedVoters() != nil

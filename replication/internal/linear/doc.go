@@ -13,7 +13,7 @@
 // a write. Its ticket restricts it to one round, and the acceptors keep a note of each write. An
 // inquiry reads those notes to find out whether the attempt was applied.
 //
-// The partition epoch (Place.Stamp) increases whenever the owners change. A node is divided into
+// The partition epoch (Place.EpochOf) increases whenever the owners change. A node is divided into
 // shards that run concurrently: data shards serve the requests for some partitions each, and the
 // control shard does the background work; see env.Control.
 //

@@ -60,7 +60,7 @@ var writeCommands = map[protocol][]string{
 }
 
 // startStates returns the states in which a command is tried. The first one has its key, with the
-// type that it expects: that is where a failed read does the most damage.
+// type that it expects: that is where a failed read does the most harm.
 func startStates(c command) []state {
 	withText := state{{text, "10", 5}, {text, "20", 0}, {text, "30", 0}}
 	withHash, without := withText, withText

@@ -293,7 +293,7 @@ func TestTidyCoreHasNoIO(t *testing.T) {
 	}
 }
 
-// TestTidyClock: nothing in the engine depends on the time of day, which jumps. Durations come from
+// TestTidyClock: nothing in the engine depends on the wall clock, which jumps. Durations come from
 // differences of two readings, for which Go has the monotonic clock; whatever strips that, or turns
 // a moment into a number that could be stored, is forbidden.
 func TestTidyClock(t *testing.T) {

@@ -11,8 +11,8 @@
 // object is all that a replica stores for a key: its vector clock and its concurrent values, the
 // siblings. Each value has a dot, its unique ID in that clock. A causal context is the clock that a
 // client has read, and says which values its write replaces. A hint records that an owner lacks the
-// current object of a key. The partition epoch (Place.Stamp) increases whenever the owners change.
-// While a partition moves, its writers (Place.Writers) are both its old and its new owners.
+// current object of a key. The partition epoch (Place.EpochOf) increases whenever the owners
+// change. While a partition moves, its writers (Place.Writers) are both its old and its new owners.
 //
 // The consistency level of a request (Op.Level) determines R and W. The keys of linearizable
 // buckets are stored as Paxos records (package cas), and concern this package only in scans.

@@ -117,7 +117,7 @@ func (cl *Cleanup) deletePage(part ring.Partition, lower []byte) {
 }
 
 // pageDeleted continues once the deletion of a page is durable. A Work is reported first when it is
-// applied, which pageDeleted ignores, and again when it is durable. w.Stamp is the partition epoch
+// applied, which pageDeleted ignores, and again when it is durable. w.Epoch is the partition epoch
 // in which the deletion began.
 func (cl *Cleanup) pageDeleted(w *replica.Work) {
 	if w.Result.Err == nil && !w.Result.Durable {

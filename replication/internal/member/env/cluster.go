@@ -112,9 +112,9 @@ func (e *Env) HasLinearizableBucket() bool {
 // use; see ring.Features.
 func (e *Env) Level() uint64 { return e.Topology.Level }
 
-// Generation returns the generation of the topology. It is 0 at
-// first, and increases whenever an operator forces a recovery because a majority of the topology's
-// voters is lost. Nodes of different generations reject each other's messages.
+// Generation returns the generation of the topology. It is 0 at first, and increases whenever an
+// operator forces a recovery because a majority of the topology's voters is lost. Nodes of
+// different generations reject each other's messages.
 func (e *Env) Generation() uint64 { return e.Topology.Generation }
 
 // IsLinearizable reports whether key is in a linearizable bucket.

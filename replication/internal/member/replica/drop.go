@@ -18,8 +18,8 @@ import (
 // paths therefore set partition.handedOffIn, which makes later writes use a new actor; see
 // actor.go.
 //
-// Stamp is the partition epoch, which changes whenever the owners do. partition.dropped is the
-// partition epoch in which this node has deleted the partition; see droppedPrefix.
+// The partition epoch changes whenever the owners do. partition.dropped is the partition epoch in
+// which this node has deleted the partition; see droppedPrefix.
 
 const (
 	// maxDroppedKeys and maxDroppedReadBytes limit the data that one WorkDropPartition reads.

@@ -42,7 +42,7 @@ type objectStore struct {
 // node, and the incarnation is a number that rises at least with each restart; see actor.go.
 //
 // Each topology has a number, its epoch. The partition epoch is the epoch in which the owners of
-// the partition last changed. Each Work, a storage operation, carries it in the field Stamp.
+// the partition last changed. Each Work, a storage operation, carries it in the field Epoch.
 type partition struct {
 	mu  sync.Mutex
 	seq uint64 // dots assigned since the start

@@ -210,8 +210,8 @@ func (b *bucketOp) fault(e *env.Env) error {
 func (b *bucketOp) open(e *env.Env, fault error) {
 	name := b.change.Bucket
 	base := b.closed
-	// v is the current topology. The bucket is known to be empty only in
-	// base, so the new policy requires that version.
+	// v is the current topology. The bucket is known to be empty only in base, so the new policy
+	// requires that version.
 	reopen := func(v register.Value) (register.Value, error) {
 		t, err := replica.DecodeTopology(v)
 		if err == nil && fault == nil && v.Version != base.Version {

@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// talker answers each byte by reading it, and says how that ended.
+// talker handles each byte by reading it, and says how that ended.
 type talker struct {
 	*Conn
 	ended chan error
