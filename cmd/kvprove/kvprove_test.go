@@ -121,7 +121,8 @@ func TestSeededBugRequiresItsAssertion(t *testing.T) {
 	const (
 		plain    = "--- FAIL: TestA (0.1s)\n"
 		panicked = plain + "panic: invariant violated: rounds rise [recovered, repanicked]\n"
-		twoSeeds = "=== RUN   TestA\n seed 1: invariant violated: keys are free\npanic: invariant violated: rounds rise\n"
+		twoSeeds = "=== RUN   TestA\n seed 1: invariant violated: keys are free\n" +
+			"panic: invariant violated: rounds rise\n"
 	)
 	for _, test := range []struct{ header, out, want string }{
 		{"", plain, "caught by TestA"},
