@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"kvd/replication/fields"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/version"
 )
 
@@ -56,6 +57,10 @@ const (
 // [Kind.ReportsVotes].
 func (p *AcceptorState) Respond(m *Message, stored Record) (
 	resp Message, next Record, needsSync bool) {
+	if invariants.Enabled {
+		defer p.assertResponse(*p, m, stored.At, &resp, &next, &needsSync)
+	}
+
 	// The kind of each response directly follows that of its request; see [Kind].
 	resp = Message{Kind: m.Kind + 1, Round: m.Round, ID: m.ID, Key: m.Key}
 	next = stored
@@ -95,10 +100,9 @@ func (p *AcceptorState) Respond(m *Message, stored Record) (
 	return resp, next, needsSync && resp.Verdict == Done
 }
 
-// promise grants a round to a proposer, unless a later round was promised or the same round was
-// promised to another proposer. Each round therefore has at most one leader. Repeating a request is
-// harmless. A non-voting acceptor promises only to Closed. It must make that promise, because it
-// may have recovered by the time a delayed Accept of an earlier round arrives.
+// promise grants a round to a proposer. Repeating a request is harmless. Even a non-voting acceptor
+// must promise to Closed, because it may have recovered by the time a delayed Accept of an earlier
+// round arrives.
 func (p *AcceptorState) promise(round uint64, to version.Actor) Verdict {
 	switch {
 	case !p.Whole && to != Closed:
@@ -163,6 +167,9 @@ func (p *AcceptorState) Copy(r *Record, gen uint64, stored At) bool {
 	if !p.Whole || at <= stored || mayPredatePurge {
 		return false
 	}
+	if invariants.Enabled {
+		defer p.assertCopied(*p, at)
+	}
 
 	if at.Round() >= p.Promised {
 		p.raise(at.Round())
@@ -176,6 +183,9 @@ func (p *AcceptorState) Copy(r *Record, gen uint64, stored At) bool {
 // records are streamed to this acceptor. last is the highest position among those records, which do
 // not count as votes.
 func (p *AcceptorState) MergeFrom(o AcceptorState, last At) {
+	if invariants.Enabled {
+		defer p.assertFollows(*p)
+	}
 	p.raise(o.Promised)
 	p.Gen = max(p.Gen, o.Gen)
 	p.Copied = max(p.Copied, last.Round())
@@ -185,6 +195,9 @@ func (p *AcceptorState) MergeFrom(o AcceptorState, last At) {
 // from its sources after they promised the given round to [Closed]; see [AcceptorRecovery]. None of
 // those records counts as a vote.
 func (p *AcceptorState) Complete(round uint64) {
+	if invariants.Enabled {
+		defer p.assertFollows(*p)
+	}
 	p.raise(round)
 	p.Copied = max(p.Copied, round)
 	p.Whole = true

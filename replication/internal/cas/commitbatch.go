@@ -1,6 +1,10 @@
 package cas
 
-import "slices"
+import (
+	"slices"
+
+	"kvd/replication/internal/invariants"
+)
 
 // This file evaluates the transactions that are ready, collects them in a batch, and proposes the
 // commit record of that batch. These are stage 2 and the start of stage 3 of the committer
@@ -125,10 +129,8 @@ func (c *committer) wouldUnblockRequest() bool {
 		slices.ContainsFunc(c.held, wouldUnblock)
 }
 
-// propose proposes a commit record with the entries of the previous record that are neither applied
-// nor replaced, and with the writes of the batch. It attaches a note for each new version, from
-// which a sender can learn the outcome of its write after this leader has failed; see package
-// attempt.
+// propose proposes the next commit record. It attaches a note for each new version, from which a
+// sender can learn the outcome of its write after this leader has failed; see package attempt.
 func (c *committer) propose(l *Leader) {
 	var value, notes []byte
 	c.proposedEntries = emptied(c.proposedEntries)
@@ -159,4 +161,7 @@ func (c *committer) propose(l *Leader) {
 	c.record.proposeNew(l, Record{Deleted: value == nil, Value: value})
 	// An acceptor with a full disk may store the record if it adds no data; see diskfull.go.
 	c.record.mayUseReserve = value != nil && !anyAddsData(c.batch)
+	if invariants.Enabled {
+		c.assertRecord(l)
+	}
 }

@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/linear/floor"
 )
 
@@ -112,6 +113,10 @@ func (c *committer) failRecord(l *Leader) {
 // has been chosen in this round.
 func (c *committer) recovered(l *Leader) {
 	rec := c.record.next
+	if invariants.Enabled {
+		invariants.Assert(l.sequence > 0 && rec.At == l.lastAt(),
+			"a new leader gets the commit record chosen again before it serves")
+	}
 	c.record.rec = Record{} // it may be large, and would stay in memory for the rest of the round
 	entries, err := DecodeCommit(rec.Value)
 	if err != nil {

@@ -194,10 +194,8 @@ func (c *committer) step(l *Leader) {
 
 	// Only one batch is in flight at a time, and its record must repeat all unapplied entries.
 	mayPropose := len(c.batch) == 0 && c.unappliedBytes <= maxCarriedBytes
-	// Writes wait until a commit record has been chosen, so the first commit record of a partition
-	// has no writes. Once there are writes, every later leader therefore finds a commit record in
-	// the promises of its quorum, and knows that it must recover, whether or not it knows that the
-	// cluster has enabled transactions.
+	// Writes wait for a chosen commit record. Every later leader then finds one in the promises of
+	// its quorum and recovers it, even if it is unaware that the cluster has enabled transactions.
 	mayWrite := mayPropose && c.isRecordChosen
 	hasWriters := c.evaluateWaiting(l, mayWrite)
 

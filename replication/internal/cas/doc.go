@@ -30,7 +30,7 @@
 //
 // Only the leader proposes in its round, so it knows which values were chosen. A write therefore
 // takes one round trip. A read only has to confirm that the round is still current. [Leader]
-// describes the steps, and [Kind] lists the messages.
+// describes the steps, [Kind] lists the messages, and invariants.go states what always holds.
 //
 // A leader learns the record of a key from a majority, until a majority has reported the same
 // Merkle root as its own replica. From then on it reads its own store; see ownstore.go.
@@ -45,19 +45,16 @@
 // writes therefore uses the partition's commit record, a register under [CommitKey] whose value
 // lists writes with their versions. The transaction is committed once that record is chosen, which
 // takes one round trip and is shared by concurrent transactions. The leader then applies each write
-// to its key's own register, and replaces the commit record with a tombstone. The rules are:
+// to its key's own register, and replaces the commit record with a tombstone. The rules are
+// assertions in invariants.go, and have these purposes:
 //
-//   - A transaction is evaluated on records that are chosen and have not expired. All its keys stay
-//     locked until its commit record, or a later one, is chosen.
-//   - The next commit record carries over every write that is neither applied nor replaced.
-//   - While the chosen commit record has an entry for a key, that entry is the state of the key,
-//     and only another commit record may change it. Applying an entry again is therefore always
-//     safe.
-//   - A new leader proposes the commit record again before it serves any request. This completes a
-//     transaction that a minority has stored, or ensures that it never takes effect.
-//   - The first commit record of a partition is a tombstone, and the record is never purged.
-//     Acceptors report it with their promises. A leader thus knows whether the previous rule
-//     applies, and partitions without transactions do not pay for it.
+//   - A transaction is evaluated on chosen records that have not expired. Its keys stay locked, so
+//     they are unchanged when it commits.
+//   - Only another commit record changes a key that has an entry, so applying one again is safe.
+//   - A new leader proposes the commit record again, which completes a transaction that a minority
+//     has stored, or ensures that it never takes effect.
+//   - The first commit record is a tombstone, which acceptors report with their promises. A leader
+//     thus knows whether to recover one, and partitions without transactions do not pay for it.
 //
 // A transaction on one key is an ordinary change. One that writes nothing needs only a Confirm.
 //

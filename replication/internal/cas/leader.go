@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -139,9 +140,11 @@ const (
 	maxSpareNoteBytes = 256
 )
 
-// Begin starts Paxos phase 1 with a round higher than any that this node has seen. The argument is
-// the round that the local acceptor has promised.
+// Begin starts Paxos phase 1 with a new round. The argument is the local acceptor's promise.
 func (l *Leader) Begin(promised uint64) {
+	if invariants.Enabled {
+		defer l.assertNewRound(max(l.Round, promised))
+	}
 	l.End()
 	l.highestRound = max(l.highestRound, promised) + 1
 	l.Round = l.highestRound
@@ -171,11 +174,17 @@ func (l *Leader) End() {
 	l.commits.endRound(l, hadRound)
 	l.requeue(&unconfirmed)
 	l.removals.endRound(l)
+	if invariants.Enabled {
+		l.assertEnded()
+	}
 }
 
 // Add queues a request for the key name, or a transaction with that first key. The request runs as
 // soon as this node is the leader. now is the wall clock in Unix milliseconds.
 func (l *Leader) Add(name []byte, r *Request, now int64) {
+	if invariants.Enabled {
+		defer l.assertAdded(r, len(l.Done), l.lastID)
+	}
 	isQueued := l.removals.add(l, name, r)
 	if !isQueued {
 		l.enqueue(name, r, now)
@@ -222,6 +231,9 @@ func (l *Leader) enqueue(name []byte, r *Request, now int64) {
 //
 // The response to a request of another round only raises highestRound, for the next Begin.
 func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
+	if invariants.Enabled {
+		defer l.assertStep(len(l.Done), m)
+	}
 	defer func() { l.Failure = nil }()
 	l.highestRound = max(l.highestRound, m.Last)
 	if m.Round != l.Round || l.Round == 0 {
@@ -368,6 +380,10 @@ func (l *Leader) handleKeyResponse(from ring.NodeID, m *Message, now int64) {
 // Promise instead, however recent that is. It also discards cancelled requests, and fails the
 // requests of the keys for which no quorum is possible.
 func (l *Leader) Resend() {
+	if invariants.Enabled {
+		defer l.assertStep(len(l.Done), nil)
+	}
+
 	l.removals.tick()
 	for _, k := range l.keys {
 		k.queue = slices.DeleteFunc(k.queue, isCancelled)
@@ -531,6 +547,10 @@ func (l *Leader) failProposedWrites(requests []*Request) []*Request {
 
 // send queues a message, and adds the round and the purge generation to it.
 func (l *Leader) send(s Send) {
+	if invariants.Enabled {
+		invariants.Assert(l.IsLeading || s.Kind == Promise,
+			"a node sends nothing but Promises until a quorum has promised")
+	}
 	s.Round = l.Round
 	s.Gen = l.gen
 	s.Except = append([]ring.NodeID(nil), s.Except...) // a copy, because the lists are reused

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"slices"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -333,6 +334,10 @@ func (k *activeKey) setFenceResult(l *Leader, r *Request) {
 // results are valid only if the round was still current after they arrived. The responses to a
 // Learn prove that for the requests that preceded it. The others need a Confirm.
 func (k *activeKey) completeUnchanged(l *Leader, requests []*Request) {
+	if invariants.Enabled {
+		k.assertFenced(l, requests)
+	}
+
 	for _, r := range requests {
 		if r.precedesLearn {
 			l.Done = append(l.Done, r)
@@ -363,6 +368,10 @@ func (l *Leader) reproposal(r Record) Record {
 
 // propose sends an Accept for next. The requests are done once next is chosen.
 func (k *activeKey) propose(l *Leader, next Record, requests []*Request) {
+	if invariants.Enabled {
+		l.assertProposable(&next, requests)
+	}
+
 	l.lastID++
 	k.state = accepting
 	k.id = l.lastID

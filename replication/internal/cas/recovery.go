@@ -3,6 +3,7 @@ package cas
 import (
 	"slices"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 )
 
@@ -65,11 +66,17 @@ func (c *AcceptorRecovery) Sources(self ring.NodeID, owners []ring.NodeID,
 	needed := len(owners) - len(owners)/2 // so many owners intersect every majority
 	switch {
 	case voting > 0 && voting >= min(needed, remaining):
-		return c.voting, false, true
+		from = c.voting
 	case closed == remaining:
-		return slices.Concat(c.voting, c.nonVoting), true, true
+		from, keepsOwn = slices.Concat(c.voting, c.nonVoting), true
+	default:
+		return nil, false, false
 	}
-	return nil, false, false
+
+	if invariants.Enabled {
+		assertSources(from, self, owners, isLost)
+	}
+	return from, keepsOwn, true
 }
 
 // Has reports whether an owner has closed the round as a voting acceptor. An owner that has closed

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/wire"
 )
@@ -106,6 +107,9 @@ func (m *remover) step(l *Leader, now int64) bool {
 	case m.phase == draining:
 		return m.drain(l, r)
 	case m.phase == raised:
+		if invariants.Enabled {
+			invariants.Assert(len(l.cache) == 0, "no cached record outlives a new floor")
+		}
 		m.phase = announcing
 		l.commits.requestRecord()
 		m.unblock(l, now)

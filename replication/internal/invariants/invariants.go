@@ -4,13 +4,14 @@
 //		invariants.Assert(!promised.Less(accepted), "accepted is at most promised")
 //	}
 //
-// Every assertion is inside such a block, or in a function that only such blocks call, so a release
-// build evaluates nothing but the branch. An assertion has no effect on the state that it checks,
-// and holds for any input from a peer, a client or a disk. Invalid input is an error instead.
+// Every assertion is inside such a block, or in a function that only such blocks call and whose
+// name begins with "assert" or "check". A release build thus evaluates nothing but the branch. An
+// assertion has no effect on the state that it checks, and holds for any input from a peer, a
+// client or a disk. Invalid input is an error instead.
 //
 // Enabled is a variable, and not a constant behind a build tag, because a plain "go test" must
-// check the assertions and a plain "go build" must not, and the go command gives both the same tags.
-// It also lets them share compiled packages.
+// check the assertions and a plain "go build" must not, and the go command gives both the same
+// tags. It also lets them share compiled packages.
 //
 // Assertions are enabled in the test binaries of this module, except with -bench or
 // -invariants=false. A test that measures a cost calls testform.DisableAssertions. Any other binary

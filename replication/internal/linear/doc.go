@@ -33,4 +33,5 @@
 //	recovery.go     restoring an acceptor that cannot vote
 //	hints.go        hinted handoff for acceptors that have missed a write
 //	commitwatch.go  completing the transactions of a failed leader
+//	invariants.go   the assertions of these operations
 package linear

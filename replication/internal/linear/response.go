@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"kvd/replication/internal/cas"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/wire"
 )
@@ -111,6 +112,9 @@ func (r *casOp) appendResponse(e *env.Env, response []byte, q *cas.Request) []by
 
 // respond ends the operation, and sends its response.
 func (r *casOp) respond(e *env.Env, response []byte) {
+	if invariants.Enabled {
+		r.assertUnanswered(e)
+	}
 	e.End(r.id)
 	r.endForward(e)
 	e.Respond(r.from, response)

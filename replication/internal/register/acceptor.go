@@ -1,5 +1,7 @@
 package register
 
+import "kvd/replication/internal/invariants"
+
 // Record is the durable state of a Paxos acceptor (a voter) for one register. The zero Record has
 // promised and accepted nothing.
 type Record struct {
@@ -15,6 +17,9 @@ type Record struct {
 // a crash could revoke a promise or a vote that the proposer has counted. This also holds for a
 // duplicate request that changes nothing, because the first write may not have been synced yet.
 func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool) {
+	if invariants.Enabled {
+		defer r.assertVote(&next, &resp)
+	}
 	if !r.isAddressee(self, m) {
 		return r, Message{}, false
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"slices"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 )
 
@@ -37,9 +38,9 @@ type outcome struct {
 }
 
 // choose returns the value to propose in phase 2, given the value found in phase 1. Finishing
-// bootstrap and finishing a change of voters take precedence over the caller's change. Before is
-// cleared only if this proposal has itself seen the found value chosen. Otherwise the new voters
-// could decide alone while a majority of the old voters is still unaware of them.
+// bootstrap and finishing a change of voters take precedence over the caller's change. If Before
+// were cleared on a value that is not chosen, the new voters could decide alone while a majority of
+// the old voters is still unaware of them.
 func (p *Proposal) choose() Value {
 	v := p.found
 	isChosen := p.foundAt == p.chosenAt && p.chosenAt != Ballot{}
@@ -122,6 +123,9 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 
 // handleChosen records that a quorum has accepted the value of this round.
 func (p *Proposal) handleChosen() {
+	if invariants.Enabled {
+		p.assertChosen()
+	}
 	p.known = p.next
 	p.chosenAt = p.ballot
 	p.attempts = 0

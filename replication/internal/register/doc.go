@@ -29,11 +29,9 @@
 //
 // # Changing the voters
 //
-// The voters change by joint consensus, as in Raft. A value that changes them keeps the old voters
-// in Before, and needs a majority of both lists. A proposal clears Before only on a value that it
-// has itself just seen chosen. Both rules are necessary even if only one voter changes at a time.
-// As a precaution, the voters are also changed only on such a value. No known schedule requires
-// this, but there is no proof that none does.
+// The voters change by joint consensus, as in Raft; invariants.go has the rules. It is necessary
+// even if only one voter changes at a time. That the voters change only on a value that was seen
+// chosen is a precaution: no known schedule requires it, but there is no proof that none does.
 //
 // # Bootstrap
 //

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 )
 
@@ -63,6 +64,9 @@ func (p *Proposal) Next() []Message {
 }
 
 func (p *Proposal) startRound() []Message {
+	if invariants.Enabled {
+		defer p.assertNewRound(p.ballot.Round)
+	}
 	p.highestRound = max(p.highestRound, p.ballot.Round) + 1
 	p.ballot.Round = p.highestRound
 	p.found = p.known
@@ -82,6 +86,10 @@ func (p *Proposal) Pause(jitter float64) time.Duration {
 
 // Receive processes a response from an acceptor and returns the messages to send next.
 func (p *Proposal) Receive(m *Message) []Message {
+	if invariants.Enabled {
+		defer p.checkInvariants()
+	}
+
 	if m.Kind == Refused {
 		p.highestRound = max(p.highestRound, m.Last.Round)
 		isCurrentPrepare := m.Ballot == p.ballot && p.expected == Promised
@@ -119,6 +127,9 @@ func (p *Proposal) Receive(m *Message) []Message {
 	p.next = p.choose()
 	if p.newVoters != nil {
 		return p.pendingRequests()
+	}
+	if invariants.Enabled {
+		p.assertProposable()
 	}
 	return p.startPhase(Accepted)
 }
