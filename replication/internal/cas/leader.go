@@ -251,6 +251,8 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 		// The acceptor has rejected the request, of whatever kind, because its promise does not
 		// match. The verdict Later covers every such mismatch, not only a later round.
 		l.handleOtherPromise(from, m)
+	case m.Verdict != Done && m.Kind != Learned && m.Kind != Accepted:
+		// The response is malformed, but is a rejection all the same, and must not be counted.
 	case m.Kind == Promised && m.Leader != l.Proposer:
 		// This Leader is not the only sender of Promises on its node. An earlier incarnation may
 		// have sent one, and the local acceptor sends one to close a round when it recovers (see

@@ -137,3 +137,33 @@ func TestLaggingAcceptorIsRetriedAtOnce(t *testing.T) {
 		}
 	}
 }
+
+// No acceptor sends these responses, but they can be decoded.
+func TestMalformedRejectionIsNoPromiseOrConfirmation(t *testing.T) {
+	for _, rejection := range []Message{{Verdict: Forgotten}, {Verdict: Failed, Key: keyNames[0]}} {
+		l := Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 0 }}
+		respond := func(m Message) {
+			request := l.Sends[len(l.Sends)-1]
+			m.Kind, m.Round, m.ID, m.Leader = request.Kind+1, request.Round, request.ID, l.Proposer
+			l.Receive(names[0], &m, 0)
+		}
+
+		l.Begin(0)
+		if respond(rejection); l.IsLeading {
+			t.Errorf("verdict %d counts as a promise", rejection.Verdict)
+		}
+		respond(Message{})
+
+		// The first read caches the record, so the second needs a Confirm.
+		l.Add(keyNames[0], &Request{IsRead: true}, 0)
+		respond(Message{Key: keyNames[0], IsVote: true})
+		l.Drained()
+		l.Add(keyNames[0], &Request{IsRead: true}, 0)
+		if respond(rejection); len(l.Done) > 0 {
+			t.Errorf("verdict %d counts as a confirmation", rejection.Verdict)
+		}
+		if respond(Message{}); len(l.Done) != 1 {
+			t.Errorf("a confirmation has completed %d reads", len(l.Done))
+		}
+	}
+}
