@@ -76,7 +76,7 @@ var suites = []suite{
 		"real clusters of the last release are upgraded under load, once, whatever the budget"},
 	{"wal", "./wal", "^Test(Model|RecycledSegmentShowsNoOldRecords)$", 1, repeated, "",
 		"the write-ahead log recovers after power losses, also in recycled segments"},
-	{"scans", "./replication", "^TestScanModel$", 1, repeated, "",
+	{"scans", "./replication/node", "^TestScanModel$", 1, repeated, "",
 		"scans of a standalone node match a sorted list"},
 	{"clusterscans", dynamo + "/quorum", "^TestScansDuringFaults$", 1, repeated, "",
 		"scans of simulated clusters miss no acknowledged write"},

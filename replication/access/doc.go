@@ -8,5 +8,5 @@
 // asks the resulting [Session] before every request. The Session follows changes of the Policy, so
 // a revocation also applies to open connections. Until a Policy is enabled, everything is allowed.
 //
-// The package does not store or replicate a Policy; package replication does.
+// The package does not store or replicate a Policy; packages node and cluster do.
 package access

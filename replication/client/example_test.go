@@ -7,12 +7,12 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/node"
 )
 
 // inProcess is a Caller that invokes a node directly. To use a network, pass a netquic.Client.
-type inProcess struct{ *replication.Node }
+type inProcess struct{ *node.Node }
 
 func (inProcess) Close() error { return nil }
 
@@ -42,12 +42,12 @@ func Example() {
 func connectInProcess() (c *client.ClusterClient, stop func()) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
 	if err == nil {
-		err = replication.FoundAlone(db)
+		err = node.FoundAlone(db)
 	}
 	if err != nil {
 		log.Fatal(err)
 	}
-	node := inProcess{replication.NewNode(db, replication.NodeOptions{})}
+	node := inProcess{node.New(db, node.Options{})}
 	c = client.NewClusterClient([]string{"node"}, func(string) (client.Caller, error) { return node, nil }, nil)
 	return c, func() { _, _ = c.Close(), db.Close() }
 }
@@ -58,7 +58,7 @@ func ExampleClient() {
 		log.Fatal(err)
 	}
 	defer db.Close()
-	c := client.NewClient(inProcess{replication.NewNode(db, replication.NodeOptions{})}, nil)
+	c := client.NewClient(inProcess{node.New(db, node.Options{})}, nil)
 	ctx := context.Background()
 	if err := c.Put(ctx, []byte("greeting"), []byte("hello"), client.Sync); err != nil {
 		log.Fatal(err)

@@ -18,8 +18,8 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/netquic"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/connect"
 	"kvd/replication/ring"
 )
@@ -48,15 +48,15 @@ func newCA(t *testing.T) string {
 	return dir
 }
 
-// cluster is three nodes that communicate over QUIC on loopback ports.
-type cluster struct {
+// quicCluster is three nodes that communicate over QUIC on loopback ports.
+type quicCluster struct {
 	tls   string
 	addrs []string
 	stop  []func()
 }
 
-func startCluster(t *testing.T, requireClientCert bool) *cluster {
-	c := &cluster{tls: newCA(t)}
+func startCluster(t *testing.T, requireClientCert bool) *quicCluster {
+	c := &quicCluster{tls: newCA(t)}
 	var servers []*netquic.Server
 	var members []ring.Member
 	for _, name := range []string{"n1", "n2", "n3"} {
@@ -80,7 +80,7 @@ func startMember(t *testing.T, server *netquic.Server, self ring.NodeID, members
 	placement, err := ring.NewPlacement(1, members, len(members))
 	must(t, err)
 	var peers atomic.Pointer[netquic.Peers] // a peer may connect before StartPeers returns
-	node := testcluster.Open(t, lsm.Options{}, replication.ClusterOptions{
+	node := testcluster.Open(t, lsm.Options{}, cluster.Options{
 		Self: self, Placement: placement, Authority: 1, Members: func([]ring.Member) {},
 		Send: func(to ring.NodeID, class uint8, message []byte) bool {
 			p := peers.Load()

@@ -9,9 +9,9 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/netquic"
-	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/connect"
+	"kvd/replication/node"
 )
 
 func ExampleDial() {
@@ -42,12 +42,12 @@ func startStandalone() (url string, stop func()) {
 	check(err)
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
 	check(err)
-	check(replication.FoundAlone(db))
+	check(node.FoundAlone(db))
 	server, err := netquic.Listen("127.0.0.1:0", netquic.Options{Identity: identity})
 	check(err)
 	ctx, cancel := context.WithCancel(context.Background())
 	served := make(chan error)
-	go func() { served <- server.Serve(ctx, replication.NewNode(db, replication.NodeOptions{})) }()
+	go func() { served <- server.Serve(ctx, node.New(db, node.Options{})) }()
 	return fmt.Sprintf("kvd://%s?pin=%s", server.Addr(), identity.Pin()), func() {
 		cancel()
 		check(<-served)

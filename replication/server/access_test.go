@@ -11,18 +11,17 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testaddr"
 	"kvd/lsm/kv"
 	"kvd/netquic"
-	"kvd/replication"
 	"kvd/replication/access"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/connect"
 	"kvd/replication/fields"
 	"kvd/replication/ring"
 	"kvd/replication/server/internal/gate"
 	"kvd/replication/wire"
-
-	"kvd/cmd/kvprove/testaddr"
 )
 
 // needs is the set of rights that a request needs, or that a caller has.
@@ -464,7 +463,7 @@ func (d *deployment) testConversion(t *testing.T) {
 }
 
 func TestAudienceWithoutUsers(t *testing.T) {
-	member := &servedNode{cluster: new(replication.Cluster)}
+	member := &servedNode{cluster: new(cluster.Cluster)}
 	for _, c := range []struct {
 		config Config
 		node   *servedNode

@@ -12,7 +12,7 @@ import (
 
 	"kvd/lsm/vfs"
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -22,7 +22,7 @@ import (
 // cluster under the same CA. Four things prevent that or contain it: the marker in the CA directory
 // (bootstrapMarker), listening for the former cluster (awaitFormerCluster), a random cluster ID
 // that clients compare (uniqueAuthority), and refusing clients if the former cluster calls later
-// (replication.Cluster.WatchesNonMembers). A node "calls" another one when it opens a peer
+// (cluster.Cluster.WatchesNonMembers). A node "calls" another one when it opens a peer
 // connection to it, which it does only to the members of its own cluster.
 
 // bootstrapsSingle reports whether the node is about to create a cluster of one, with --id alone or
@@ -111,7 +111,7 @@ func (c *memberStartup) awaitFormerCluster(ctx context.Context) error {
 	if err := vfs.ReplaceFile(vfs.OS, c.s.rejoinMarker(), []byte(c.seeds[0])); err != nil {
 		return err
 	}
-	c.isEmpty, err = replication.ClaimJoiner(c.db, ring.NodeID(c.s.ID))
+	c.isEmpty, err = cluster.ClaimJoiner(c.db, ring.NodeID(c.s.ID))
 	return err
 }
 

@@ -13,7 +13,7 @@ import (
 
 	"kvd/lsm/shellword"
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -114,16 +114,16 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 		return nil
 	}
 
-	cluster, err := c.client(others)
+	peers, err := c.client(others)
 	if err != nil {
 		return err
 	}
-	defer cluster.Close()
+	defer peers.Close()
 
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
-	m, err := cluster.Members(ctx, nil, false) // without a change, this is only a query
+	m, err := peers.Members(ctx, nil, false) // without a change, this is only a query
 	if err != nil {
 		return nil // no other node is up yet, or none has bootstrapped
 	}
@@ -135,7 +135,7 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 		// At epoch 1 the list is still current, and the node starts from it like the others.
 		if m.Epoch > 1 {
 			c.seeds = withMembers(others, &m, x.ID)
-			c.isEmpty, err = replication.ClaimJoiner(c.db, x.ID)
+			c.isEmpty, err = cluster.ClaimJoiner(c.db, x.ID)
 		}
 		return err
 	}

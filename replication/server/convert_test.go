@@ -9,7 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/tier"
-	"kvd/replication"
+	"kvd/replication/cluster"
 )
 
 // A converted node must tier its data as a member does, without a restart: objects leave stubs on
@@ -31,7 +31,7 @@ func TestConversionAppliesTierOptions(t *testing.T) {
 	wantKey(t, s, "k")
 
 	var object []byte
-	lower, upper := replication.ObjectKeys()
+	lower, upper := cluster.ObjectKeys()
 	it := s.db.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})
 	if it.First() {
 		object = bytes.Clone(it.Key())

@@ -12,7 +12,9 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication"
+	"kvd/replication/cluster"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/node"
 )
 
 // CheckDataDir returns an error if dir holds unrelated files and no database, so that a database is
@@ -70,9 +72,9 @@ func isAllowedEntry(e fs.DirEntry) bool {
 }
 
 // reclaimStandalone marks the database as that of a standalone node again, which is required before
-// it is closed; see replication.ClaimAlone. A read-only database is left unchanged.
+// it is closed; see node.ClaimAlone. A read-only database is left unchanged.
 func reclaimStandalone(db *lsm.DB) error {
-	err := replication.ClaimAlone(db)
+	err := node.ClaimAlone(db)
 	if errors.Is(err, lsm.ErrReadOnly) {
 		return nil
 	}
@@ -93,7 +95,7 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	if wasMember {
 		// Only objects move to the object store. Their stubs and the node's other records stay on
 		// disk, so that the node starts and accepts writes while the store is unreachable.
-		_, o.Tier.Upper = replication.ObjectKeys()
+		_, o.Tier.Upper = cluster.ObjectKeys()
 		o.Tier.Stub = replica.ObjectStub
 	}
 
@@ -119,7 +121,7 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 
 // claimDatabase decides whether the node is standalone, and if so records that in the database.
 func (s *settings) claimDatabase(db *lsm.DB) error {
-	if err := replication.CheckRecords(db); err != nil {
+	if err := node.CheckRecords(db); err != nil {
 		return err
 	}
 	// If only the presence of certificates has suggested a member (isImplied), the data decides.
@@ -135,14 +137,14 @@ func (s *settings) claimDatabase(db *lsm.DB) error {
 		return nil
 	}
 	// FoundAlone initializes an empty database, and ClaimAlone marks it as a standalone node's.
-	return errors.Join(replication.FoundAlone(db), replication.ClaimAlone(db))
+	return errors.Join(node.FoundAlone(db), node.ClaimAlone(db))
 }
 
 // isStandalone reports whether db holds the data of a standalone node. Cluster certificates can
 // exist next to such a database if a conversion is in progress, or if the node was restored from a
 // backup that predates its conversion.
 func isStandalone(db *lsm.DB) bool {
-	if replication.CheckUnowned(db) != nil {
+	if node.CheckUnowned(db) != nil {
 		return false
 	}
 	pairs := replication.PairsOf(db)

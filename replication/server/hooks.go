@@ -6,8 +6,9 @@ import (
 
 	"kvd/lsm/budget"
 	"kvd/netquic"
-	"kvd/replication"
 	"kvd/replication/access"
+	"kvd/replication/cluster"
+	"kvd/replication/node"
 	"kvd/replication/wire"
 )
 
@@ -41,12 +42,12 @@ type Hooks struct {
 	Closing func() error
 
 	// Backups handles the backup requests of clients. If it is nil, they are rejected.
-	Backups replication.Backups
-	// Exposure describes the program's listeners; see replication.NodeOptions.Exposure.
+	Backups node.Backups
+	// Exposure describes the program's listeners; see node.Options.Exposure.
 	Exposure func() any
-	// Resources describes the limits of the process; see replication.NodeOptions.Resources.
+	// Resources describes the limits of the process; see node.Options.Resources.
 	Resources func() any
-	// AllowDestination restricts the destinations that clients name; see replication.NodeOptions.
+	// AllowDestination restricts the destinations that clients name; see node.Options.
 	AllowDestination func(where string) error
 	// ReclaimPages deletes the pages of a Redis collection if its key no longer exists. The node
 	// calls it concurrently, for the owner record of each collection in a cache that may have been
@@ -64,7 +65,7 @@ type Components struct {
 	Pin        netquic.Pin   // of the node's public key
 	DatabaseID uint64        // see lsm.DB.ID
 	OpenedIn   time.Duration // the time it took to open and recover the database
-	Node       *replication.Node
+	Node       *node.Node
 	// Guard has the node's users and writes its audit log. It stays the same across a conversion.
 	// Node and Cluster check no permissions, so a hook that serves clients must ask Guard first.
 	Guard *access.Guard
@@ -72,7 +73,7 @@ type Components struct {
 	Requests *budget.Memory
 
 	// The remaining fields are nil for a standalone node, except Identity with Config.Secure.
-	Cluster     *replication.Cluster
+	Cluster     *cluster.Cluster
 	Identity    *netquic.ClusterIdentity
 	PeerMetrics func() netquic.PeerMetrics
 	// Joined is the cluster's response to the node's join request. It is nil unless the node joined

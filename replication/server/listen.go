@@ -10,11 +10,11 @@ import (
 
 	"kvd/lsm"
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/cluster"
 )
 
 // The transport detects this optional interface at run time, so a mismatch would go unnoticed.
-var _ netquic.HostWatcher = (*replication.Cluster)(nil)
+var _ netquic.HostWatcher = (*cluster.Cluster)(nil)
 
 // openTransport binds the node's port, waiting briefly if it is in use, and creates the node.
 func (s *settings) openTransport(ctx context.Context, db *lsm.DB) (n *servedNode, err error) {

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"kvd/netquic"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -206,7 +206,7 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 		via, err = c.nodeClient(peers[rand.IntN(len(peers))].Addr)
 	} else { // it may be the only voter
 		via = client.NewClusterClient([]string{c.addr}, func(string) (client.Caller, error) {
-			return replication.LocalCaller{Cluster: n.cluster}, nil
+			return cluster.LocalCaller{Cluster: n.cluster}, nil
 		}, nil)
 	}
 

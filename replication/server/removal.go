@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -15,7 +15,7 @@ import (
 // watchMembership has to query for it. A rejection is different: the peer accepts the certificate,
 // but does not admit the node, and says why; see netquic.PeerGate.
 type peerHandler struct {
-	*replication.Cluster
+	*cluster.Cluster
 	refused chan struct{} // wakes watchMembership
 	called  chan struct{} // wakes rejoinWhenCalled (rejoin.go); see AdmitPeer
 	book    *addressBook  // the addresses at which the members are reached

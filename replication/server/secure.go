@@ -9,7 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/node"
 )
 
 // With Config.Secure, a standalone node has a CA and a node certificate like a member. The presence
@@ -70,7 +70,7 @@ func (s *settings) hasBootstrapped() bool {
 func (s *settings) isSecureStandalone(db *lsm.DB) bool {
 	_, err := os.Stat(filepath.Join(s.ownCertificates(), netquic.CertFile))
 	isOrWasSecure := s.Secure || err == nil
-	return isOrWasSecure && !s.hasBootstrapped() && replication.CheckUnowned(db) == nil
+	return isOrWasSecure && !s.hasBootstrapped() && node.CheckUnowned(db) == nil
 }
 
 // checkSecure rejects settings that contradict Config.Secure.

@@ -36,10 +36,10 @@
 //
 //  1. In request.go, add a [Kind], increase Kinds and extend kindNames.
 //  2. For a request to a single node, define its fields in the same file, and handle it in
-//     Node.execute of package replication.
+//     Node.execute of package node.
 //  3. For a cluster request, define its fields in op.go, list its kind in Cluster.Call, and
 //     dispatch it in shardOfOp and Shard.serve. If a standalone node must also serve it, list its
-//     kind in Node.Call and handle it in replication/standalone_request.go.
+//     kind in Node.Call and handle it in replication/node/standalone_request.go.
 //  4. Give the kind a rule in replication/server/internal/gate/rules.go. Without one, it is denied.
 //  5. Add a method to package client, and document the bytes in docs/reference/protocol.md.
 package wire

@@ -20,7 +20,7 @@ type ClusterMembers struct {
 	Plan     *ring.Plan    `json:"plan,omitempty"`
 	Progress ring.Progress `json:"progress"`
 	Waits    string        `json:"waits,omitempty"` // what the first blocked move is waiting for
-	// Topology and Buckets are sent to a joining node. See replication.ClusterOptions.
+	// Topology and Buckets are sent to a joining node. See cluster.Options.
 	Topology []byte `json:"topology,omitempty"`
 	Buckets  string `json:"buckets,omitempty"`
 	// Settings are the cluster-wide settings that have a value.

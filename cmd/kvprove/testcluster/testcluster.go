@@ -1,6 +1,6 @@
 // Package testcluster runs members of a cluster inside a test's process, on real engines with their
 // files in memory. The test supplies the network, if it needs one. Only tests import this package.
-// Those of package replication itself cannot, and have their own helpers in member_test.go. For
+// Those of package cluster itself cannot, and have their own helpers in member_test.go. For
 // clusters of processes, see package kvdtest.
 package testcluster
 
@@ -15,7 +15,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 )
 
@@ -37,13 +37,13 @@ func Placement(t testing.TB, size int) *ring.Placement {
 
 // Member is a member of a cluster, and the owner of its database.
 type Member struct {
-	*replication.Cluster
+	*cluster.Cluster
 	db   *lsm.DB
 	stop func() error
 }
 
 // New is like Open, but closes the member when the test ends.
-func New(t testing.TB, engine lsm.Options, o replication.ClusterOptions) *Member {
+func New(t testing.TB, engine lsm.Options, o cluster.Options) *Member {
 	t.Helper()
 	m := Open(t, engine, o)
 	t.Cleanup(func() {
@@ -56,27 +56,33 @@ func New(t testing.TB, engine lsm.Options, o replication.ClusterOptions) *Member
 
 // Open returns a member that is not running yet, and that the caller must close. By default it is
 // n1 in a cluster of one, has an empty disk, and cannot send messages.
-func Open(t testing.TB, engine lsm.Options, o replication.ClusterOptions) *Member {
+func Open(t testing.TB, engine lsm.Options, o cluster.Options) *Member {
 	t.Helper()
 	if engine.FS == nil {
 		engine.FS = vfs.NewMem()
 	}
-	if o.Self == "" {
-		o.Self = "n1"
-	}
 	if o.Placement == nil {
 		o.Placement = Placement(t, 1)
-	}
-	if o.Send == nil {
-		o.Send = func(ring.NodeID, uint8, []byte) bool { return false }
 	}
 
 	db, err := lsm.Open("/db", engine)
 	if err != nil {
 		t.Fatal(err)
 	}
+	return On(t, db, o)
+}
 
-	c, err := replication.NewCluster(db, o)
+// On is like Open, for a database that is open already. The placement has no default.
+func On(t testing.TB, db *lsm.DB, o cluster.Options) *Member {
+	t.Helper()
+	if o.Self == "" {
+		o.Self = "n1"
+	}
+	if o.Send == nil {
+		o.Send = func(ring.NodeID, uint8, []byte) bool { return false }
+	}
+
+	c, err := cluster.New(db, o)
 	if err != nil {
 		_ = db.Close()
 		t.Fatal(err)
@@ -95,9 +101,16 @@ func (m *Member) Launch() {
 	})
 }
 
+// RunUntilEnd launches the member until the test ends or calls stop, which is [Member.Stop].
+func (m *Member) RunUntilEnd(t testing.TB) (stop func() error) {
+	m.Launch()
+	t.Cleanup(func() { _ = m.Stop() })
+	return m.Stop
+}
+
 // SetClockOffset makes the wall clock of a member wrong by the given time. Reflection keeps this
-// hook out of the API of package replication.
-func SetClockOffset(c *replication.Cluster, offset time.Duration) {
+// hook out of the API of package cluster.
+func SetClockOffset(c *cluster.Cluster, offset time.Duration) {
 	field := reflect.ValueOf(c).Elem().FieldByName("clockOffset")
 	(*atomic.Int64)(field.Addr().UnsafePointer()).Store(offset.Milliseconds())
 }

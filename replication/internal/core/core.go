@@ -257,7 +257,7 @@ func (c *Core) cacheFull(from ring.NodeID, _ *env.Message) {
 	c.FullCaches.announced(from, c.Env.Now.Since)
 }
 
-// checkpoint passes a validated message to the shell (replication.Cluster), because checkpoints are
+// checkpoint passes a validated message to the shell (cluster.Cluster), because checkpoints are
 // file operations.
 func (c *Core) checkpoint(from ring.NodeID, m *env.Message) {
 	c.Env.Effects = append(c.Env.Effects,

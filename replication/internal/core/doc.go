@@ -1,7 +1,7 @@
 // Package core is the logic of a cluster member, as a deterministic state machine that consumes
 // events and returns effects. It starts no goroutines, reads no clock, performs no I/O, and takes
 // randomness only from its configuration. Every peer message enters through it. A whole cluster can
-// therefore be simulated reproducibly in one goroutine (package sim), and replication.Cluster is
+// therefore be simulated reproducibly in one goroutine (package sim), and cluster.Cluster is
 // the shell that runs it on a real network and disk.
 //
 // # Shards

@@ -19,7 +19,7 @@ const (
 // A replica or a partition leader must not delay a write itself: its peers would take it for slow
 // and replace it as the leader, which leaves writes in doubt.
 type FullCaches struct {
-	// IsOwnFull says that this node's eviction is behind. replication.Cluster sets it before each
+	// IsOwnFull says that this node's eviction is behind. cluster.Cluster sets it before each
 	// tick. While writes arrive, a tick is due at least every controlInterval.
 	IsOwnFull atomic.Bool
 	next      time.Duration // the earliest time of this node's next announcement

@@ -6,10 +6,10 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/simnet"
+	"kvd/replication/cluster/testdata/singleowner"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
-	"kvd/replication/testdata/singleowner"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )

@@ -112,7 +112,7 @@ func (e *Evictor) IsBehind() bool {
 	return e.isOutrun.Load() || (e.canFree.Load() && isDiskCritical(e.store.Disk()))
 }
 
-// Status is the state of eviction; see replication.EvictionStatus.
+// Status is the state of eviction; see node.EvictionStatus.
 type Status struct {
 	Keys      uint64
 	DiskBytes int64

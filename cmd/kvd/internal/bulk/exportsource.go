@@ -11,8 +11,8 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/lsm"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/version"
 )
 
@@ -96,7 +96,7 @@ func storedSource(ctx context.Context, dbs []*lsm.DB, now time.Time,
 		}
 		return err
 	}
-	stored, err := replication.OpenStoredAt(now, dbs...)
+	stored, err := cluster.OpenStoredAt(now, dbs...)
 	if err != nil {
 		return exportSource{}, errors.Join(err, closeAll())
 	}
@@ -123,7 +123,7 @@ func storedSource(ctx context.Context, dbs []*lsm.DB, now time.Time,
 }
 
 // getAllOf returns the exportSource.getAll of stored data.
-func getAllOf(stored *replication.Stored) func(keys [][]byte) ([]client.Values, error) {
+func getAllOf(stored *cluster.Stored) func(keys [][]byte) ([]client.Values, error) {
 	return func(keys [][]byte) ([]client.Values, error) {
 		all := make([]client.Values, len(keys))
 		for i, key := range keys {

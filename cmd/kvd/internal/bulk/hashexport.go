@@ -11,8 +11,8 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/lsm"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -154,7 +154,7 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 // StoredHashes tells the roots and parts of large hashes from pairs that only have their form, for
 // a caller that passes stored pairs to an Importer without reassembling the hashes.
 type StoredHashes struct {
-	Stored *replication.Stored
+	Stored *cluster.Stored
 	owner  hashpages.ID // of the last owner record, which immediately precedes the other parts
 }
 

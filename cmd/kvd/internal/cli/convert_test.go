@@ -11,14 +11,14 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
 // convertingNode refuses to grow, and tells how long it would have had to find that out.
 type convertingNode struct {
-	*replication.Node
+	*node.Node
 	had atomic.Int64 // nanoseconds
 }
 
@@ -48,7 +48,7 @@ func TestConversionOutlastsTimeout(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer server.Shutdown(context.Background()) // nobody is there any more
-	n := &convertingNode{Node: replication.NewNode(db, replication.NodeOptions{})}
+	n := &convertingNode{Node: node.New(db, node.Options{})}
 	go server.Serve(t.Context(), n) // until then
 	env := &Env{Stderr: io.Discard, Client: ClientSettings{Addr: server.Addr().String(),
 		pin: identity.Pin().String(), Timeout: 20 * time.Second}}

@@ -19,6 +19,7 @@ import (
 	"kvd/lsm"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	versions "kvd/replication/version"
 )
 
@@ -101,7 +102,7 @@ func copyPairs(ctx context.Context, env *cli.Env, old, db *lsm.DB, report *bulk.
 	show := env.StartProgress("adopt", -1)
 	defer show.Stop()
 
-	from, err := replication.OpenStored(old)
+	from, err := cluster.OpenStored(old)
 	if err != nil {
 		return err
 	}
@@ -147,7 +148,7 @@ func copyPairs(ctx context.Context, env *cli.Env, old, db *lsm.DB, report *bulk.
 
 // compareCopy checks that the copy has the same keys below upper as the original, with the same
 // values and expiry times. It may lack keys that have expired meanwhile.
-func compareCopy(ctx context.Context, from *replication.Stored, to *replication.Pairs, upper []byte,
+func compareCopy(ctx context.Context, from *cluster.Stored, to *replication.Pairs, upper []byte,
 	report *bulk.Report) error {
 	differsAt := func(key []byte) error {
 		return fmt.Errorf("verification failed: the copy differs from the original at the key %s; "+

@@ -16,12 +16,12 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
-	"kvd/replication"
+	"kvd/replication/node"
 	"kvd/sstable"
 )
 
 // A node encodes the keys and values of its users before it stores them in the engine. The
-// application ID of the database identifies the encoding, and replication.UserPair reverses it.
+// application ID of the database identifies the encoding, and node.UserPair reverses it.
 // Variables and fields named "whose" hold that ID.
 //
 // An entry of the kind KindReference points to a large value in a separate value file.
@@ -148,7 +148,7 @@ func debugWal(env *cli.Env, name string) error {
 	}
 
 	info, err := lsm.InspectLog(vfs.OS, name, func(w lsm.LogWrite) error {
-		w.Key, w.Value = replication.UserPair(whose, w.Key, w.Value)
+		w.Key, w.Value = node.UserPair(whose, w.Key, w.Value)
 		e := makeEntryJSON(name, w.Seq, w.Kind, w.Key, w.Value)
 		e.Offset = &w.Offset
 		t.Add(e, fmt.Sprint(w.Offset), fmt.Sprint(w.Seq), w.Kind.String(), display.Printable(w.Key),
@@ -250,7 +250,7 @@ func printEntries(env *cli.Env, name string, whose lsm.ApplicationID, r *sstable
 	it := r.NewIter(sstable.IterOptions{NoFill: true})
 	for ok := it.First(); ok; ok = it.Next() {
 		k := it.Key()
-		key, value := replication.UserPair(whose, k.User, it.Value())
+		key, value := node.UserPair(whose, k.User, it.Value())
 		if k.Kind() == lsm.KindReference {
 			value = it.Value() // a length, which must not be decoded as an object
 		}

@@ -10,7 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/display"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
+	"kvd/replication/node"
 )
 
 func debugFindCommand(env *cli.Env) *cobra.Command {
@@ -43,11 +43,11 @@ func debugFind(env *cli.Env, dir string, key []byte) error {
 	found := 0
 	// The engine stores keys and values in an encoding that depends on the database's application
 	// ID, layout.Whose. A reference points into a value file, and has no value to decode.
-	stored := replication.EngineKey(layout.Whose, key)
+	stored := node.EngineKey(layout.Whose, key)
 	err = layout.Find(vfs.OS, stored, func(at lsm.Place) error {
 		found++
 		if at.Kind != lsm.KindReference {
-			_, at.Value = replication.UserPair(layout.Whose, stored, at.Value)
+			_, at.Value = node.UserPair(layout.Whose, stored, at.Value)
 		}
 
 		e := makeEntryJSON(at.File, at.Seq, at.Kind, key, at.Value)

@@ -16,7 +16,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/backup"
 	"kvd/lsm/tier"
-	"kvd/replication"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -34,7 +34,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	}
 	defer closeParts(dbs)
 
-	saved, err := replication.OpenStored(dbs...)
+	saved, err := cluster.OpenStored(dbs...)
 	if err != nil {
 		return err
 	}

@@ -8,7 +8,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
+	"kvd/replication/node"
 )
 
 func openStandalone(t *testing.T) *lsm.DB {
@@ -17,7 +17,7 @@ func openStandalone(t *testing.T) *lsm.DB {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = db.Close() })
-	if err := replication.FoundAlone(db); err != nil {
+	if err := node.FoundAlone(db); err != nil {
 		t.Fatal(err)
 	}
 	return db
@@ -41,7 +41,7 @@ func TestRestoreFailsIfRulesAreUnreadable(t *testing.T) {
 
 func TestSalvageReportsPossibleLossOfRules(t *testing.T) {
 	db := openStandalone(t)
-	userKey := replication.EngineKey(db.ApplicationID(), []byte("z"))
+	userKey := node.EngineKey(db.ApplicationID(), []byte("z"))
 	for _, c := range []struct {
 		to    []byte
 		notes int

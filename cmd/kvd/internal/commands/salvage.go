@@ -21,6 +21,7 @@ import (
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/replication"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 )
 
@@ -112,12 +113,12 @@ func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 	// CURRENT begins with "kvd-1 ", so the inference is skipped in that case.
 	current, _ := os.ReadFile(filepath.Join(from, "CURRENT"))
 	if r.Manifest == "" && !strings.HasPrefix(string(current), "kvd-1 ") {
-		err = replication.RecognizeObjects(db)
+		err = node.RecognizeObjects(db)
 	}
 
 	// ClaimAlone marks the database as that of a standalone node, and fails if it belongs to a
 	// cluster member. The remaining steps apply only to a standalone node.
-	err = errors.Join(err, replication.ClaimAlone(db))
+	err = errors.Join(err, node.ClaimAlone(db))
 	if _, isMember := errors.AsType[*ring.OwnedError](err); isMember {
 		return db.Close()
 	}
@@ -126,8 +127,8 @@ func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 	id := db.ApplicationID()
 	for i := range r.Losses {
 		l := &r.Losses[i]
-		l.From, _ = replication.UserPair(id, l.From, nil)
-		l.To, _ = replication.UserPair(id, l.To, nil)
+		l.From, _ = node.UserPair(id, l.From, nil)
+		l.To, _ = node.UserPair(id, l.To, nil)
 	}
 	return errors.Join(err, db.Close())
 }
@@ -139,7 +140,7 @@ func recoverRecords(r *lsm.SalvageReport, db *lsm.DB) error {
 	// The record from which versions are counted may be lost, so new versions must be raised above
 	// the stored ones. This can change the rules: a bucket whose keys have versions is made
 	// linearizable.
-	err := replication.RaiseVersions(db)
+	err := node.RaiseVersions(db)
 	pairs := replication.PairsOf(db)
 	after, _ := pairs.Buckets()
 	reason := "rules may have been lost or reverted; check them with kvd bucket ls"
@@ -152,7 +153,7 @@ func recoverRecords(r *lsm.SalvageReport, db *lsm.DB) error {
 
 	// The internal records, which include the rules, sort after all user keys. That applies to the
 	// current layout, which CanGrow identifies; a legacy database has no rules.
-	userKeysEnd := kv.AppendPrefixEnd(nil, replication.EngineKey(db.ApplicationID(), nil))
+	userKeysEnd := kv.AppendPrefixEnd(nil, node.EngineKey(db.ApplicationID(), nil))
 	reachesRecords := func(l lsm.Loss) bool {
 		return l.To == nil || bytes.Compare(l.To, userKeysEnd) >= 0
 	}

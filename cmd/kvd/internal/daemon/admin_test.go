@@ -8,12 +8,12 @@ import (
 
 	"kvd/cmd/kvprove/testcluster"
 	"kvd/lsm"
-	"kvd/replication"
+	"kvd/replication/cluster"
 )
 
 func TestReadyzFailsOnEmptyNode(t *testing.T) {
 	cluster := testcluster.New(t, lsm.Options{MemtableBytes: 1 << 20},
-		replication.ClusterOptions{Placement: testcluster.Placement(t, 2)})
+		cluster.Options{Placement: testcluster.Placement(t, 2)})
 	w := httptest.NewRecorder()
 	a := &admin{monitor: monitorOf(cluster.Node())}
 	a.serveReady(w, httptest.NewRequest(http.MethodGet, "/readyz", nil))

@@ -23,9 +23,9 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/netquic"
-	"kvd/replication"
 	"kvd/replication/access"
 	"kvd/replication/client"
+	"kvd/replication/node"
 )
 
 // adminFixture is the admin port of a standalone node that has users and the key app/k.
@@ -41,7 +41,7 @@ type adminFixture struct {
 func newAdminFixture(t *testing.T) *adminFixture {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
 	if err == nil {
-		err = replication.FoundAlone(db)
+		err = node.FoundAlone(db)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -49,7 +49,7 @@ func newAdminFixture(t *testing.T) *adminFixture {
 	t.Cleanup(func() { db.Close() })
 	f := &adminFixture{t: t, db: db, tokens: map[string]string{"anonymous": ""}}
 	f.guard = access.NewGuard(slog.New(slog.NewTextHandler(&f.logged, nil)))
-	f.admin = newAdmin(monitorOf(replication.NewNode(db, replication.NodeOptions{})), slog.New(slog.DiscardHandler))
+	f.admin = newAdmin(monitorOf(node.New(db, node.Options{})), slog.New(slog.DiscardHandler))
 	n := f.monitor.node.Load()
 	n.guard = f.guard
 	store := n.store()

@@ -11,8 +11,8 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -81,7 +81,7 @@ func (n *servedNode) openCaches(ctx context.Context) error {
 }
 
 // cacheReporter implements frontend.Options.Evictor.
-type cacheReporter struct{ node *replication.Node }
+type cacheReporter struct{ node *node.Node }
 
 func (r cacheReporter) Describe(prefix []byte) frontend.Cache {
 	settings, isCache := r.node.Caches().Of(prefix)

@@ -231,13 +231,13 @@ func (s *serveSettings) startupNotice(c server.Components, log *slog.Logger) (no
 	return notice
 }
 
-// Save implements replication.Backups for the current node.
+// Save implements node.Backups for the current node.
 func (d *nodeDaemon) Save(ctx context.Context, url string, moment time.Time, takeOver bool) (
 	any, error) {
 	return d.monitor.node.Load().backups.Save(ctx, url, moment, takeOver)
 }
 
-// Status implements replication.Backups for the current node.
+// Status implements node.Backups for the current node.
 func (d *nodeDaemon) Status() any {
 	if s := d.monitor.node.Load().backups.Snapshot(); !s.IsUnused() {
 		return s

@@ -12,7 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
+	"kvd/replication/node"
 	"kvd/replication/server"
 )
 
@@ -68,14 +68,14 @@ func TestStandaloneNodeWarnsOfUnsuitableBucket(t *testing.T) {
 	}{{"atomic", false, false}, {"cache", false, true}, {"atomic", true, false}} {
 		db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
 		if err == nil && !c.isLegacy {
-			err = replication.FoundAlone(db)
+			err = node.FoundAlone(db)
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer db.Close()
 		s := serveSettings{redis: tcpSettings{bucket: c.bucket}, memcached: tcpSettings{addr: "off"}}
-		node := replication.NewNode(db, replication.NodeOptions{})
+		node := node.New(db, node.Options{})
 		notice := s.startupNotice(server.Components{Node: node}, slog.New(slog.DiscardHandler))
 		if (notice != "") != c.warns {
 			t.Errorf("%+v: the notice is %q", c, notice)

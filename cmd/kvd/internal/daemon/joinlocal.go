@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 	"kvd/replication/server"
 )
@@ -76,7 +77,7 @@ func CheckJoiner(data string) error {
 	// ClaimJoiner normally claims the database for a joining node, but serves only as a check here.
 	// It always fails on a read-only database, but returns an IdentityError only if it would refuse
 	// the directory.
-	_, claimErr := replication.ClaimJoiner(db, cli.FirstNode)
+	_, claimErr := cluster.ClaimJoiner(db, cli.FirstNode)
 	_, isRefused := errors.AsType[*ring.IdentityError](claimErr)
 	if err = errors.Join(err, db.Close()); err == nil && (last != nil || isRefused) {
 		err = &cli.UsageError{

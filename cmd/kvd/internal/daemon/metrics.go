@@ -10,7 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm"
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/node"
 	"kvd/replication/stats"
 )
 
@@ -78,7 +78,7 @@ func (e emitter) counter(name, help string, v uint64, labels ...string) {
 	e.emit(prometheus.CounterValue, name, help, float64(v), labels...)
 }
 
-func (e emitter) requests(m replication.Metrics) {
+func (e emitter) requests(m node.Metrics) {
 	for _, op := range m.Ops {
 		name := op.Kind.String()
 		const total, help = "kvd_requests_total", "Completed requests, by operation and result."

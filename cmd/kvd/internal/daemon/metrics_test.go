@@ -16,7 +16,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/node"
 	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
@@ -39,7 +39,7 @@ func standaloneMetrics(t *testing.T) prometheus.Gatherer {
 	if err != nil {
 		t.Fatal(err)
 	}
-	node := replication.NewNode(db, replication.NodeOptions{
+	node := node.New(db, node.Options{
 		Free:      func() (int64, error) { return 1 << 30, nil },
 		Resources: func() any { return &status.Resources{} },
 		Transport: func() any { return server.Metrics() }})
@@ -51,7 +51,7 @@ func standaloneMetrics(t *testing.T) prometheus.Gatherer {
 }
 
 // monitorOf returns the monitor of a node that is serving.
-func monitorOf(node *replication.Node) *monitor {
+func monitorOf(node *node.Node) *monitor {
 	m := new(monitor)
 	m.node.Store(&servedNode{node: node, backups: scheduledBackups{}})
 	return m

@@ -11,8 +11,8 @@ import (
 	"kvd/cmd/kvd/internal/page"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/netquic"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/node"
 	"kvd/replication/wire"
 )
 
@@ -84,7 +84,7 @@ func (m *monitor) sample(ctx context.Context, log *slog.Logger) {
 
 // countsOf returns the counts and latencies of data requests. The latencies exclude scans, whose
 // duration depends on their length.
-func countsOf(n *replication.Node) (c page.Counts) {
+func countsOf(n *node.Node) (c page.Counts) {
 	for _, op := range n.Metrics().Ops {
 		switch op.Kind {
 		case wire.KindScan, wire.KindPage, wire.KindGet, wire.KindPut, wire.KindDelete,

@@ -11,8 +11,8 @@ import (
 	"kvd/cmd/kvd/internal/web"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/node"
 	"kvd/replication/wire"
 )
 
@@ -23,11 +23,11 @@ func TestPageHidesValues(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	if err := replication.FoundAlone(db); err != nil {
+	if err := node.FoundAlone(db); err != nil {
 		t.Fatal(err)
 	}
 	log := slog.New(slog.DiscardHandler)
-	p := monitorOf(replication.NewNode(db, replication.NodeOptions{}))
+	p := monitorOf(node.New(db, node.Options{}))
 	n := p.node.Load()
 	store := n.store()
 	defer store.Close()
@@ -85,10 +85,10 @@ func TestPageCountsKeysOfStandaloneNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	if err := replication.FoundAlone(db); err != nil {
+	if err := node.FoundAlone(db); err != nil {
 		t.Fatal(err)
 	}
-	m := monitorOf(replication.NewNode(db, replication.NodeOptions{}))
+	m := monitorOf(node.New(db, node.Options{}))
 	store := m.node.Load().store()
 	defer store.Close()
 	for i := range 300 { // every key is written three times

@@ -11,9 +11,10 @@ import (
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/page"
 	"kvd/lsm/budget"
-	"kvd/replication"
 	"kvd/replication/access"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
+	"kvd/replication/node"
 	"kvd/replication/wire"
 )
 
@@ -135,7 +136,7 @@ func (n *servedNode) client() *client.ClusterClient {
 		if n.cluster == nil {
 			return standaloneCaller{n.node}, nil
 		}
-		return replication.LocalCaller{Cluster: n.cluster}, nil
+		return cluster.LocalCaller{Cluster: n.cluster}, nil
 	}
 	// The address is a placeholder, because the dial function ignores it.
 	return client.NewClusterClient([]string{"here"}, here, nil)
@@ -143,7 +144,7 @@ func (n *servedNode) client() *client.ClusterClient {
 
 // standaloneCaller is a client.Caller that calls a standalone node directly. Closing the client
 // must leave the node open.
-type standaloneCaller struct{ *replication.Node }
+type standaloneCaller struct{ *node.Node }
 
 func (standaloneCaller) Close() error { return nil }
 

@@ -12,7 +12,7 @@ import (
 
 	"kvd/cmd/kvd/internal/display"
 	"kvd/lsm"
-	"kvd/replication"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -108,7 +108,7 @@ func (d *demo) compareDisks(ctx context.Context) (_ *diskComparison, err error) 
 		}
 	}()
 
-	lower, upper := replication.ObjectKeys()
+	lower, upper := cluster.ObjectKeys()
 	for _, n := range d.nodes {
 		db, err := lsm.Open(n.data, lsm.Options{ReadOnly: true, CacheBytes: 4 << 20})
 		if err != nil {
@@ -151,7 +151,7 @@ func (c *diskComparison) next() (more bool, err error) {
 	}
 
 	key = slices.Clone(key) // the iterators are about to move
-	part, user, ok := replication.ObjectKey(key)
+	part, user, ok := cluster.ObjectKey(key)
 	if !ok {
 		return false, fmt.Errorf("%x is not an object key", key)
 	}

@@ -13,7 +13,7 @@ import (
 )
 
 // In a cluster, a command runs at the leader of its partition. This file encodes the request to
-// that leader and its response, which are the payloads of replication.Cluster.Invoke. A request
+// that leader and its response, which are the payloads of cluster.Cluster.Invoke. A request
 // either executes a command ('x') or fetches the next chunk of a large result ('f'); the type
 // request describes its parts. A field is a uvarint length and that many bytes.
 //

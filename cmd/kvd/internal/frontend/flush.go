@@ -10,7 +10,7 @@ import (
 
 // FlushByFloors tries to delete the keys of a database, or of all databases, without a write for
 // each key. Each partition instead records a floor for the key prefix, which hides the values that
-// were written before it; see replication.Cluster.FlushKeys. It needs a cluster, and is faster than
+// were written before it; see cluster.Cluster.FlushKeys. It needs a cluster, and is faster than
 // single deletes if there is at least about one key for each partition.
 //
 // The caller must then delete the keys that remain, which may be all of them. An error means that

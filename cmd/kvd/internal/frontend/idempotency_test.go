@@ -16,8 +16,8 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/wire"
 )
 
@@ -47,7 +47,7 @@ func (l *link) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 // eachClient runs a test against a standalone node and a cluster, in simulated time.
 func eachClient(t *testing.T, test func(t *testing.T, c *client.ClusterClient, l *link, o frontend.Options)) {
 	storetest.EachStoreWithFakeTime(t, func(t *testing.T, o frontend.Options) {
-		l := &link{send: replication.LocalCaller{Cluster: o.Cluster}.Call}
+		l := &link{send: cluster.LocalCaller{Cluster: o.Cluster}.Call}
 		if o.Node != nil {
 			l.send = o.Node.Call
 		}

@@ -8,7 +8,7 @@ import (
 
 	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/budget"
-	"kvd/replication"
+	"kvd/replication/cluster"
 	"kvd/replication/localtxn"
 	"kvd/replication/wire"
 )
@@ -23,7 +23,7 @@ import (
 // A response is charged to the lease in the request's context, which holds the caller's share of
 // the node's memory budget; see package budget.
 type localCaller struct {
-	replication.LocalCaller
+	cluster.LocalCaller
 	store    *clusterStore
 	queue    Queue
 	inFlight atomic.Int32 // the calls that have joined the queue

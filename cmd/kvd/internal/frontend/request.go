@@ -27,7 +27,7 @@ type Request struct {
 	encoded    []byte            // if not nil, it replaces Op; see queuedCall
 }
 
-// startArgs are the reusable arguments of replication.Cluster.Start.
+// startArgs are the reusable arguments of cluster.Cluster.Start.
 type startArgs struct {
 	encoded   []byte // backing memory for reqs
 	reqs      [][]byte

@@ -4,20 +4,20 @@ import (
 	"context"
 	"time"
 
-	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/localtxn"
+	"kvd/replication/node"
 	"kvd/replication/wire"
 )
 
 // standaloneStore is the Store of a standalone node.
 type standaloneStore struct {
 	*client.ClusterClient
-	node *replication.Node
+	node *node.Node
 }
 
 // Standalone returns the Store of a standalone node.
-func Standalone(n *replication.Node) Store {
+func Standalone(n *node.Node) Store {
 	// The client calls the node in-process, whatever the address, so "here" is only a placeholder.
 	here := func(string) (client.Caller, error) { return nodeCaller{n}, nil }
 	return standaloneStore{client.NewClusterClient([]string{"here"}, here, nil), n}
@@ -26,7 +26,7 @@ func Standalone(n *replication.Node) Store {
 func (a standaloneStore) Now() time.Time { return a.node.Now() }
 
 // nodeCaller sends requests to a node in the same process.
-type nodeCaller struct{ node *replication.Node }
+type nodeCaller struct{ node *node.Node }
 
 func (c nodeCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	return c.node.Call(ctx, req, dst)

@@ -31,8 +31,8 @@ import (
 	"time"
 
 	"kvd/lsm/kv"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -43,7 +43,7 @@ type Store interface {
 	// Start makes one attempt of each request, as one batch. It does not block, and does not retain
 	// the slice. A request that needs Get or Put instead fails with client.ErrOverloaded.
 	Start(requests []*Request)
-	// Now returns the time by which values expire; see replication.Node.Now.
+	// Now returns the time by which values expire; see node.Node.Now.
 	Now() time.Time
 	Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error)
 	Put(ctx context.Context, key, value []byte, o client.WriteOptions) (client.Written, error)
@@ -77,9 +77,9 @@ type Store interface {
 
 // InCluster returns the Store of a cluster member. That node receives each request and contacts the
 // replicas of the key.
-func InCluster(c *replication.Cluster) Store {
+func InCluster(c *cluster.Cluster) Store {
 	store := &clusterStore{cluster: c}
-	caller := &localCaller{LocalCaller: replication.LocalCaller{Cluster: c}, store: store}
+	caller := &localCaller{LocalCaller: cluster.LocalCaller{Cluster: c}, store: store}
 	here := func(string) (client.Caller, error) { return caller, nil }
 	local := client.NewClusterClient([]string{"here"}, here, nil)
 	local.UnavailableTimeout = UnavailableTimeout
@@ -96,7 +96,7 @@ const UnavailableTimeout = time.Second
 // the same process, through a localCaller.
 type clusterStore struct {
 	*client.ClusterClient
-	cluster *replication.Cluster
+	cluster *cluster.Cluster
 	// The reads of ClusterClient ask for the expiry times of values only once it has learned that
 	// values expire, for example by writing such a value. Start bypasses ClusterClient, so it
 	// refuses writes with an expiry until one has gone through Put, which sets knowsExpiry.

@@ -8,7 +8,7 @@ import (
 
 	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/budget"
-	"kvd/replication"
+	"kvd/replication/cluster"
 )
 
 // Window limits the requests that the Redis and memcached commands of a node have in flight. A
@@ -36,7 +36,7 @@ type Window struct {
 	withheld atomic.Int64 // the part by which the window has shrunk; see adapt
 
 	// These fields detect the beginning of a burst; see Take.
-	cluster  *replication.Cluster // may be nil
+	cluster  *cluster.Cluster // may be nil
 	created  time.Time
 	burstEnd atomic.Int64 // burstGap after used last fell below burstPart, as a time since created
 
@@ -59,7 +59,7 @@ const (
 // NewWindow returns the window of a node with the given memory for requests. It holds as many
 // requests as the node admits, because distant replicas need that many in flight. Both arguments
 // may be nil.
-func NewWindow(m *budget.Memory, c *replication.Cluster) *Window {
+func NewWindow(m *budget.Memory, c *cluster.Cluster) *Window {
 	const requestBytes, defaultAdmitted, maxAdmitted = 32 << 10, 4096, 8192
 	admitted := min(cmp.Or(m.Limit()/requestBytes, defaultAdmitted), maxAdmitted)
 	requests := max(int(admitted), MaxTogether)

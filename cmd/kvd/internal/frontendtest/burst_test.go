@@ -31,7 +31,7 @@ func (b burst) request(connection int) string {
 }
 
 // run sends the burst on new connections to all nodes, and returns how long it has taken.
-func (b burst) run(t *testing.T, c *cluster, connections int) time.Duration {
+func (b burst) run(t *testing.T, c *simCluster, connections int) time.Duration {
 	var clients sync.WaitGroup
 	var report sync.Once
 	began := time.Now()

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 )
 
@@ -145,8 +145,8 @@ func (c *cacheComparison) useItem(conn *connection) {
 }
 
 // liveBytes scans the storage of a node, which does not count as a use of the keys.
-func (c *cacheComparison) liveBytes(node int) (bytes int64) {
-	c.must(c.nodes[node].node.Storage().Scan(c.t.Context(), []byte("atomic/item"), func(k replication.StoredKey) {
+func (c *cacheComparison) liveBytes(i int) (bytes int64) {
+	c.must(c.nodes[i].node.Storage().Scan(c.t.Context(), []byte("atomic/item"), func(k node.StoredKey) {
 		if k.Expires > time.Now().UnixMilli() {
 			bytes += c.items[string(k.Key[len("atomic/"):])].bytes
 		}

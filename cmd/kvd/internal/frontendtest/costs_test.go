@@ -18,8 +18,8 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 )
 
@@ -34,7 +34,7 @@ var costValue = strings.Repeat("v", 200)
 
 // costCluster has three nodes, and counts the syncs of their WALs.
 type costCluster struct {
-	*cluster
+	*simCluster
 	syncs atomic.Int64
 }
 
@@ -85,7 +85,7 @@ func TestCostTable(t *testing.T) {
 }
 
 func startCostCluster(t *testing.T) *costCluster {
-	c := &costCluster{cluster: &cluster{t: t, memory: 4 << 30, inject: noFaults, net: simnet.New(1),
+	c := &costCluster{simCluster: &simCluster{t: t, memory: 4 << 30, inject: noFaults, net: simnet.New(1),
 		processes: make([]*process, 3)}}
 	var isMeasuring atomic.Bool // a start or a stop may sync under a lock, which would stop the clock
 	c.adjustEngine = func(o *lsm.Options) {
@@ -183,7 +183,7 @@ func (c *costCluster) http(method, bucket, body string, status int) costRequest 
 func (c *costCluster) goClient(call func(*client.ClusterClient, []client.Pair) error) costRequest {
 	k := client.NewClusterClient([]string{c.place.Members[0].Addr}, func(addr string) (client.Caller, error) {
 		node := slices.IndexFunc(c.place.Members, func(m ring.Member) bool { return m.Addr == addr })
-		return directTransport{replication.LocalCaller{Cluster: c.process(node).node}}, nil
+		return directTransport{cluster.LocalCaller{Cluster: c.process(node).node}}, nil
 	}, errNoResponse)
 	c.t.Cleanup(func() { _ = k.Close() })
 	return func(_, key int) func() {
@@ -201,7 +201,7 @@ func (c *costCluster) goClient(call func(*client.ClusterClient, []client.Pair) e
 
 // directTransport has the methods of goTransport, without its faults and most of its allocations.
 // Package netquic has the rows of the real transport.
-type directTransport struct{ replication.LocalCaller }
+type directTransport struct{ cluster.LocalCaller }
 
 func (directTransport) Close() error    { return nil }
 func (directTransport) IsSuspect() bool { return false }

@@ -13,7 +13,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
+	"kvd/replication/node"
 )
 
 // diskFault fails all operations of one kind on the files with one suffix, or with .tmp after it.
@@ -53,10 +53,10 @@ func (s *standalone) open() {
 	if s.db, err = lsm.Open("/db", lsm.Options{FS: fs, MemtableBytes: 64 << 10, CacheBytes: 64 << 10}); err != nil {
 		s.t.Fatal(err)
 	}
-	if err := replication.FoundAlone(s.db); err != nil {
+	if err := node.FoundAlone(s.db); err != nil {
 		s.t.Fatal(err)
 	}
-	node := replication.NewNode(s.db, replication.NodeOptions{})
+	node := node.New(s.db, node.Options{})
 	s.store = frontend.Standalone(node)
 	if s.bucket != atomicBucket {
 		storetest.SetRule(s.t, s.store, s.bucket, "linearizable")

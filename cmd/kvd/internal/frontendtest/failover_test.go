@@ -37,7 +37,7 @@ const (
 
 // matrix is a cluster in which one fault occurs.
 type matrix struct {
-	*cluster
+	*simCluster
 	rng           *rand.Rand
 	trials        int // the number in the latest key prefix
 	isBusy        [ring.Partitions]bool
@@ -58,9 +58,10 @@ type bucketAt struct {
 }
 
 func newMatrix(t *testing.T, nodes int, hasFeed bool) *matrix {
-	c := &cluster{t: t, inject: noFaults, net: simnet.New(1), processes: make([]*process, nodes), hasDiskFaults: true,
-		isVictimNearest: nodes > replicas, adjustEngine: func(o *lsm.Options) { o.MemtableBytes = 256 << 20 }}
-	m := &matrix{cluster: c, rng: rand.New(rand.NewPCG(testform.Seed(t), 0)), recovered: make(chan struct{}),
+	c := &simCluster{t: t, inject: noFaults, net: simnet.New(1), processes: make([]*process, nodes),
+		hasDiskFaults: true, isVictimNearest: nodes > replicas,
+		adjustEngine: func(o *lsm.Options) { o.MemtableBytes = 256 << 20 }}
+	m := &matrix{simCluster: c, rng: rand.New(rand.NewPCG(testform.Seed(t), 0)), recovered: make(chan struct{}),
 		goClients: map[bool][]*client.ClusterClient{}, buckets: map[bucketAt]*frontEnds{},
 		problems: map[string]string{}, isUnreachable: make([]atomic.Bool, nodes)}
 	t.Cleanup(m.calls.Wait)

@@ -12,8 +12,8 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/kv"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 )
 
@@ -57,9 +57,9 @@ func (g *goTransport) Call(ctx context.Context, req, dst []byte) ([]byte, error)
 // travel takes as long as a packet does. Packets wait while their node is unreachable.
 func (g *goTransport) travel() {
 	time.Sleep(2 * networkTick / 3) // between two ticks, so that the time of a call does not vary
-	g.cluster.mu.Lock()
+	g.simCluster.mu.Lock()
 	delay := g.processes[g.node].packetDelay(g.net.Rand)
-	g.cluster.mu.Unlock()
+	g.simCluster.mu.Unlock()
 	time.Sleep(delay)
 	if g.isUnreachable[g.node].Load() {
 		<-g.recovered
@@ -76,7 +76,7 @@ func (g *goTransport) CallOnce(ctx context.Context, deadline time.Time, req, dst
 		if g.travel(); g.process(g.node) != p { // it has restarted
 			return
 		}
-		resp, _ := replication.LocalCaller{Cluster: p.node}.Call(ctx, req, nil)
+		resp, _ := cluster.LocalCaller{Cluster: p.node}.Call(ctx, req, nil)
 		if g.travel(); g.process(g.node) == p {
 			response <- resp
 		}

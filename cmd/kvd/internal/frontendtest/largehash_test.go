@@ -43,13 +43,13 @@ func (s onePartition) Ring(ctx context.Context) (wire.Ring, error) {
 }
 
 // sweep runs a pass on a node, as if the given time had passed.
-func (c *cluster) sweep(node int, after time.Duration) (deleted int, err error) {
+func (c *simCluster) sweep(node int, after time.Duration) (deleted int, err error) {
 	s := hashpages.Sweeper{Store: onePartition{c.process(node).store}}
 	return s.Pass(c.t.Context(), time.Now().Add(after))
 }
 
 // storedHashes returns the number of large hashes with the hash tag t of which a part is stored.
-func (c *cluster) storedHashes() int {
+func (c *simCluster) storedHashes() int {
 	ids := map[hashpages.ID]bool{}
 	err := c.process(0).store.ScanPartitions(c.t.Context(), []ring.Partition{partitionOfTag}, nil, nil, 0,
 		client.ReadOptions{}, func(key []byte, _ client.Values) error {

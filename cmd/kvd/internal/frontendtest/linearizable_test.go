@@ -155,7 +155,7 @@ func (h *history) do(c *connection, q request) response {
 }
 
 // runClient sends random requests to random nodes until the end.
-func (h *history) runClient(c *cluster, p protocol, id int, rng *rand.Rand) {
+func (h *history) runClient(c *simCluster, p protocol, id int, rng *rand.Rand) {
 	var conn *connection
 	for n := 0; !h.isOver.Load(); n++ {
 		time.Sleep(time.Duration(rng.IntN(150)) * time.Millisecond)
@@ -202,7 +202,7 @@ func (h *history) runRequest(conn *connection, line string) {
 
 // nemesis causes the faults of one run.
 type nemesis struct {
-	*cluster
+	*simCluster
 	rng      *rand.Rand
 	usual    simnet.Faults
 	refusals atomic.Uint64 // one in so many store calls is refused; 0: none
@@ -273,13 +273,13 @@ func (n *nemesis) run(h *history) {
 // key once more, so that a lost write shows.
 func simulate(t *testing.T, seed uint64) *history {
 	n := &nemesis{rng: rand.New(rand.NewPCG(seed, 0))}
-	n.cluster = startCluster(t, seed, 3+int(seed%3/2)*2, n.inject)
+	n.simCluster = startCluster(t, seed, 3+int(seed%3/2)*2, n.inject)
 	n.usual = simnet.Faults{Jitter: time.Duration(1+n.rng.IntN(8)) * time.Millisecond}
 	n.change(func() { n.net.Faults = n.usual })
 	h := &history{began: time.Now(), ofKey: map[string][]porcupine.Operation{}, counts: map[string]int{}}
 	var clients sync.WaitGroup
 	for id, p := range []protocol{viaRedis, viaRedis, viaRedis, viaRedis, viaMemcached, viaMemcached, viaHTTP} {
-		clients.Go(func() { h.runClient(n.cluster, p, id, rand.New(rand.NewPCG(seed, uint64(id+1)))) })
+		clients.Go(func() { h.runClient(n.simCluster, p, id, rand.New(rand.NewPCG(seed, uint64(id+1)))) })
 	}
 	n.run(h)
 	h.isOver.Store(true)

@@ -11,14 +11,14 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 )
 
 const distantRoundTrip = 80 * time.Millisecond
 
 // distantCaller reaches a node from another site.
-type distantCaller struct{ node replication.LocalCaller }
+type distantCaller struct{ node cluster.LocalCaller }
 
 func (distantCaller) Close() error { return nil }
 
@@ -54,7 +54,7 @@ func TestSmallListingTakesFewRoundTrips(t *testing.T) {
 		c := startCluster(t, 1, 3, noFaults)
 		p := c.process(0)
 		remote := client.NewClusterClient([]string{"node"}, func(string) (client.Caller, error) {
-			return distantCaller{replication.LocalCaller{Cluster: p.node}}, nil
+			return distantCaller{cluster.LocalCaller{Cluster: p.node}}, nil
 		}, nil)
 		defer remote.Close()
 		prefixes := []string{"user/", lwwBucket + "/user/", atomicBucket + "/user/"}

@@ -19,7 +19,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/budget"
 	"kvd/lsm/vfs"
-	"kvd/replication"
+	"kvd/replication/node"
 )
 
 // limited is a node with a memory budget, whose clients connect to frontEnds.
@@ -35,10 +35,10 @@ func startLimited(t *testing.T, fs vfs.FS, o frontend.Options) limited {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := replication.FoundAlone(db); err != nil {
+	if err := node.FoundAlone(db); err != nil {
 		t.Fatal(err)
 	}
-	o.Node = replication.NewNode(db, replication.NodeOptions{Memory: o.Memory})
+	o.Node = node.New(db, node.Options{Memory: o.Memory})
 	o.Store = frontend.Standalone(o.Node)
 	f := startFrontEnds(t, o)
 	t.Cleanup(func() {

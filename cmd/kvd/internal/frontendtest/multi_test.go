@@ -97,7 +97,7 @@ func (s concurrentStore) GetAll(ctx context.Context, keys [][]byte, o client.Rea
 }
 
 // withSlowReads runs a test in which the duration counts successive reads of the store.
-func withSlowReads(t *testing.T, test func(t *testing.T, c *cluster, readTime time.Duration)) {
+func withSlowReads(t *testing.T, test func(t *testing.T, c *simCluster, readTime time.Duration)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const readTime = 10 * time.Millisecond
@@ -118,7 +118,7 @@ func withSlowReads(t *testing.T, test func(t *testing.T, c *cluster, readTime ti
 }
 
 func TestReadsShareRoundTrips(t *testing.T) {
-	withSlowReads(t, func(t *testing.T, c *cluster, readTime time.Duration) {
+	withSlowReads(t, func(t *testing.T, c *simCluster, readTime time.Duration) {
 		conn := c.process(0).dial(viaRedis)
 		conn.expectPipeline(t, series(100, "SET k# v# => OK")...)
 		pairs := strings.Split(strings.Join(series(50, "GET k#; TTL k#"), "; "), "; ")

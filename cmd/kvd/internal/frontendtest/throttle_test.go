@@ -20,7 +20,7 @@ func TestThrottledWritesSucceed(t *testing.T) {
 		t.Skip("must write faster than the engine flushes")
 	}
 	t.Parallel()
-	c := &cluster{t: t, memory: memoryBytes, inject: noFaults, net: simnet.New(1), processes: make([]*process, 1)}
+	c := &simCluster{t: t, memory: memoryBytes, inject: noFaults, net: simnet.New(1), processes: make([]*process, 1)}
 	c.adjustEngine = func(o *lsm.Options) {
 		o.MemtableBytes = 1 << 20
 		o.FS = vfs.NewFault(o.FS, func(op vfs.Op) error {

@@ -57,7 +57,7 @@ func TestTransfersUnderFaults(t *testing.T) {
 
 func simulateTransfers(t *testing.T, seed uint64) {
 	n := &nemesis{rng: rand.New(rand.NewPCG(seed, 0)), usual: simnet.Faults{Jitter: 4 * time.Millisecond}}
-	n.cluster = startCluster(t, seed, 3, n.inject)
+	n.simCluster = startCluster(t, seed, 3, n.inject)
 	n.process(0).dial(viaRedis).expect(t, "MSET {t}a 0 {t}b 0 => OK")
 	var outcomes sync.Map // by receipt
 	var isOver atomic.Bool

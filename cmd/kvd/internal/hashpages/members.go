@@ -14,13 +14,13 @@ import (
 // precede it. A long name is stored once, in a blob that the page and the link both refer to
 // (format.go).
 
-func openTree(t *table) *tree { return &tree{t, map[int64]*node{}} }
+func openTree(t *table) *tree { return &tree{t, map[int64]*treeNode{}} }
 
 // buildTree adds the tree to a new table that has the given members.
 func buildTree(built *table, members []collection.Member) {
 	collection.Sort(members)
 	t := openTree(built)
-	t.nodes[topNode] = &node{}
+	t.nodes[topNode] = &treeNode{}
 	_ = t.apply(edit{inserted: t.linksTo(members)}) // it has nothing to read, so it cannot fail
 	t.writeNodes()
 }

@@ -42,7 +42,7 @@ func membersOf(all []Field) []collection.Member {
 }
 
 // storedBytes returns the approximate size of an encoded node.
-func (n *node) storedBytes() (size int64) {
+func (n *treeNode) storedBytes() (size int64) {
 	const childBytes = 6 // of a typical number and count
 	for i := range n.links {
 		size += scoreBytes + n.links[i].name.storedBytes()
@@ -64,7 +64,7 @@ func (r *root) nodeChecksum(number int64, content []byte) uint64 {
 //	checksum u64 big-endian | height u8 | number of links uvarint | link*
 //	link in a leaf:         score | name item
 //	link in an inner node:  score | name item | child uvarint | members uvarint
-func (r *root) encodeNode(number int64, n *node) []byte {
+func (r *root) encodeNode(number int64, n *treeNode) []byte {
 	b := make([]byte, checksumBytes, 2*checksumBytes+n.storedBytes())
 	b = binary.AppendUvarint(append(b, n.height), uint64(len(n.links)))
 	for i := range n.links {
@@ -79,7 +79,7 @@ func (r *root) encodeNode(number int64, n *node) []byte {
 }
 
 // decodeNode is the inverse of encodeNode. It returns ErrCorrupt for any invalid encoding.
-func (r *root) decodeNode(number int64, b []byte) (*node, error) {
+func (r *root) decodeNode(number int64, b []byte) (*treeNode, error) {
 	if len(b) < checksumBytes ||
 		binary.BigEndian.Uint64(b) != r.nodeChecksum(number, b[checksumBytes:]) {
 		return nil, ErrCorrupt
@@ -92,7 +92,7 @@ func (r *root) decodeNode(number int64, b []byte) (*node, error) {
 		return nil, ErrCorrupt
 	}
 
-	n := &node{height: height, links: make([]link, links, links+1)}
+	n := &treeNode{height: height, links: make([]link, links, links+1)}
 	for i := range n.links {
 		name, rest, ok := cutItem(d.Rest[min(scoreBytes, len(d.Rest)):])
 		if !ok || math.IsNaN(scoreOf(d.Rest)) {

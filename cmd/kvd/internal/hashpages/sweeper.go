@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -39,7 +39,7 @@ const (
 // sweeper deletes nothing after a read that fails or that it cannot decode.
 type Sweeper struct {
 	Store  frontend.Store
-	Node   *replication.Node // set on a standalone node; nil in a cluster
+	Node   *node.Node // set on a standalone node; nil in a cluster
 	Logger *slog.Logger
 	Caches func() ring.CacheBuckets // may be nil
 }

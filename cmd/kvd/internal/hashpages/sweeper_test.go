@@ -8,9 +8,9 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
-	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/localtxn"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -19,7 +19,7 @@ import (
 type sweptStore struct {
 	frontend.Store
 	t        *testing.T
-	node     *replication.Node
+	node     *node.Node
 	now      time.Time
 	afterGet func(key []byte) error
 	deleted  map[string]bool // the keys that transactions have deleted

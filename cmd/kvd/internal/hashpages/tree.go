@@ -27,10 +27,10 @@ const (
 // because "root" is the value of the user's key.
 type tree struct {
 	*table
-	nodes map[int64]*node // the nodes that have been read or created, by blob number
+	nodes map[int64]*treeNode // the nodes that have been read or created, by blob number
 }
 
-type node struct {
+type treeNode struct {
 	height       byte // 0 for a leaf
 	links        []link
 	isDirty      bool
@@ -215,7 +215,7 @@ func (t *tree) apply(edits ...edit) error {
 }
 
 // splice changes leaves and counts, but not the shape of the tree. The ranks are relative to n.
-func (t *tree) splice(n *node, e edit) {
+func (t *tree) splice(n *treeNode, e edit) {
 	n.isDirty = true
 	n.needsBalance = true
 	if n.height == 0 {
@@ -241,7 +241,7 @@ func (t *tree) splice(n *node, e edit) {
 }
 
 // balance drops, merges and splits the spliced nodes below n, and updates the links to them.
-func (t *tree) balance(n *node) error {
+func (t *tree) balance(n *treeNode) error {
 	n.needsBalance = false
 	if n.height == 0 {
 		return nil
@@ -274,7 +274,7 @@ func (t *tree) balance(n *node) error {
 // merge joins each of the given children of n with its left sibling. The first child has none, and
 // stays as it is. A sorted set that is used as a sliding window removes only from that child, so it
 // never needs a merge.
-func (t *tree) merge(n *node, children []int) error {
+func (t *tree) merge(n *treeNode, children []int) error {
 	children = slices.DeleteFunc(children, func(i int) bool { return i == 0 })
 	var siblings []branch
 	for _, i := range children {
@@ -294,7 +294,7 @@ func (t *tree) merge(n *node, children []int) error {
 	return nil
 }
 
-func (n *node) isOverfull() bool {
+func (n *treeNode) isOverfull() bool {
 	return len(n.links) >= 2*minLinks && n.storedBytes() > maxNodeBytes
 }
 
@@ -317,7 +317,7 @@ func (t *tree) appendSplit(dst []link, number int64) []link {
 
 func (t *tree) addNode(height byte, links []link) (number int64) {
 	t.lastBlob++
-	t.nodes[t.lastBlob] = &node{height: height, links: links, isDirty: true}
+	t.nodes[t.lastBlob] = &treeNode{height: height, links: links, isDirty: true}
 	return t.lastBlob
 }
 

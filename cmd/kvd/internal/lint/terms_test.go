@@ -48,6 +48,7 @@ var retiredTerms = []struct{ pattern, instead string }{
 var documentedPackages = []string{
 	"lsm", "lsm/backup", "lsm/kv", "lsm/tier", "lsm/tier/s3", "lsm/tier/tierurl", "lsm/vfs",
 	"lsm/ingest", "netquic", "replication", "replication/client", "replication/connect",
+	"replication/cluster", "replication/node", "replication/localtxn",
 }
 
 var (

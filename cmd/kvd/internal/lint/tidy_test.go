@@ -26,6 +26,12 @@ const (
 // protocols are the subsystems of a member, which only its core connects.
 const protocols = "replication/internal/(dynamo/(quorum|repair)|linear$|member/topology)"
 
+// belowCore are the packages in replication/internal other than the core and the simulator that runs it.
+const belowCore = "cas|dynamo|eviction|feed|invariants|linear|member|register|sender|standalone"
+
+// values are the packages of replication that clients and commands share with nodes.
+const values = "access|client|fields|localtxn|ring|stats|version|wire"
+
 // forbiddenImports lists the directions in which non-test files must not import. Both sides are
 // regular expressions for a directory, and include the packages below it.
 var forbiddenImports = []struct{ from, to string }{
@@ -38,11 +44,16 @@ var forbiddenImports = []struct{ from, to string }{
 	{"lsm|wal|sstable|compaction", "replication|netquic|bench|cmd"},
 	{"netquic", "replication|bench|cmd"},
 	{"replication", "bench|cmd"},
-	{"replication$|replication/(internal|access|client|fields|ring|version|wire)", "netquic"},
-	{"replication/(access|client|fields|ring|version|wire)", "replication$|replication/internal"},
+	// The order of replication: server, cluster, node, the root, the core, the protocols, what they share, and values.
+	{"replication$|replication/(cluster|node|internal|" + values + ")", "netquic|replication/(server|connect)"},
+	{"replication$|replication/(node|internal|" + values + ")", "replication/cluster"},
+	{"replication$|replication/(internal|" + values + ")", "replication/node"},
+	{"replication/(internal|" + values + ")", "replication$"},
+	{"replication$|replication/node|replication/internal/(" + belowCore + ")", "replication/internal/core"},
+	{"replication/internal/member/(env|replica)", protocols},
+	{"replication/(" + values + ")", "replication/internal"},
 	{"replication/internal/(cas|register)", "lsm$|replication/internal/(core|dynamo|linear$|member|standalone)"},
 	{protocols, protocols},
-	{"replication/internal", "replication$"},
 	{"replication/internal/core", "replication/internal/(member/background|linear/checkpoint|standalone)|lsm$"},
 	{"replication/internal/(linear/(attempt|floor)|feed|feed/capture|sender|dynamo/verdict)$",
 		"lsm$|replication$|replication/internal"},
@@ -54,12 +65,13 @@ var forbiddenImports = []struct{ from, to string }{
 // simulations can reproduce their results. The exceptions are the shells around them.
 const (
 	deterministic = `^(compaction|lsm/kv|lsm/roundtrip|lsm/internal/(manifest|walfile)|` +
-		`replication(/(ring|version|wire|fields))?|` +
+		`replication(/(ring|version|wire|fields|localtxn))?|` +
 		`replication/internal/(dynamo/(gossip|quorum|repair|verdict)|cas|register|core|member/(env|topology)|` +
 		`linear|linear/(attempt|floor)|feed|feed/feedserver|sender|sim|sim/\w+))/\w+\.go$|` +
-		`^(lsm/batch|lsm/procs/controller|replication/stats/throttle)\.go$`
-	shells = `^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
-		`replication/((cluster|node|standalone|admission_)\w*|digest|multi|offlinemerge|stall|users))\.go$`
+		`^(lsm/batch|lsm/procs/controller|replication/stats/(throttle|counts|health)|` +
+		`replication/node/(destination|layout)|` +
+		`replication/cluster/(admission|backupcheckpoint|join|layout|settings|topology_load))\.go$`
+	shells = `^(compaction/run|replication/wire/deadline|replication/internal/sim/run)\.go$`
 )
 
 type source struct {
@@ -167,6 +179,19 @@ func TestTidyTopLevel(t *testing.T) {
 	}
 }
 
+// The root of replication has only the few names that the manual shows.
+func TestTidyRootOfReplicationIsSmall(t *testing.T) {
+	var files []string
+	for _, s := range sources(t) {
+		if s.dir() == "replication" && !s.isTest {
+			files = append(files, s.path)
+		}
+	}
+	if len(files) == 0 || len(files) > 5 {
+		t.Errorf("replication must have one to five source files, but has %v", files)
+	}
+}
+
 // TestTidyClientHasNoEngine: a program that talks to nodes need not link one.
 func TestTidyClientHasNoEngine(t *testing.T) {
 	imported := map[string][]string{}
@@ -187,7 +212,8 @@ func TestTidyClientHasNoEngine(t *testing.T) {
 			}
 		}
 	}
-	for _, engine := range []string{"lsm", "sstable", "wal", "compaction", "replication"} {
+	for _, engine := range []string{"lsm", "sstable", "wal", "compaction", "replication",
+		"replication/node", "replication/cluster"} {
 		if slices.Contains(linked, engine) {
 			t.Errorf("a client links %s", engine)
 		}

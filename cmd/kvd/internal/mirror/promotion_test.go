@@ -14,9 +14,10 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
 	"kvd/replication/access"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -53,7 +54,7 @@ func newPromotable(t *testing.T, isCluster bool) *promotable {
 func (p *promotable) start() {
 	engine := lsm.Options{FS: p.disk, MemtableBytes: 1 << 20}
 	if p.isCluster {
-		m := testcluster.Open(p.t, engine, replication.ClusterOptions{Authority: 1,
+		m := testcluster.Open(p.t, engine, cluster.Options{Authority: 1,
 			Buckets: "atomic=linearizable", Members: func([]ring.Member) {}})
 		m.Launch()
 		time.Sleep(5 * time.Second)
@@ -62,8 +63,8 @@ func (p *promotable) start() {
 	}
 	db, err := lsm.Open("/db", engine)
 	p.must(nil, err)
-	p.must(nil, replication.FoundAlone(db))
-	p.side, p.stop = sideOf(p.t, replication.NewNode(db, replication.NodeOptions{}).Call), db.Close
+	p.must(nil, node.FoundAlone(db))
+	p.side, p.stop = sideOf(p.t, node.New(db, node.Options{}).Call), db.Close
 }
 
 // saveCurrent saves the record of a mirror that is current.

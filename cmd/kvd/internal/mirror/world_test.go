@@ -15,9 +15,9 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend/storetest"
-	"kvd/replication"
 	"kvd/replication/access"
 	"kvd/replication/client"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -34,7 +34,7 @@ var (
 type site struct {
 	side
 	t    *testing.T
-	node atomic.Pointer[replication.Node]
+	node atomic.Pointer[node.Node]
 
 	latency  time.Duration // of the mirrors' requests
 	requests atomic.Int64  // of the mirrors

@@ -14,7 +14,7 @@ import (
 	"kvd/lsm/backup"
 	"kvd/lsm/tier"
 	"kvd/lsm/tier/tierurl"
-	"kvd/replication"
+	"kvd/replication/node"
 )
 
 // countingStore counts the reads of the parts of node n1.
@@ -53,7 +53,7 @@ func TestBackupReadsEarlierPartsOnce(t *testing.T) {
 	db, err = lsm.Open(b.data, lsm.Options{})
 	check(t, err)
 	defer db.Close()
-	b.id, b.node = db.ID(), replication.NewNode(db, replication.NodeOptions{})
+	b.id, b.node = db.ID(), node.New(db, node.Options{})
 	part, err := b.saveCheckpoint(t.Context(), s, saveRequest{moment: time.Now()}, nil)
 	check(t, err)
 	_, err = b.list(t.Context(), s, part.Moment)
@@ -77,7 +77,7 @@ func TestFailedPruneIsReportedUntilOneSucceeds(t *testing.T) {
 	db, err := lsm.Open(b.data, lsm.Options{})
 	check(t, err)
 	defer db.Close()
-	b.id, b.node = db.ID(), replication.NewNode(db, replication.NodeOptions{})
+	b.id, b.node = db.ID(), node.New(db, node.Options{})
 	schedule := Schedule{url: t.TempDir(), keep: 1}
 	obstacle := filepath.Join(schedule.url, "pruned")
 	check(t, os.Symlink("missing", obstacle))

@@ -8,7 +8,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/tier"
-	"kvd/replication"
+	"kvd/replication/node"
 	"kvd/replication/wire"
 )
 
@@ -28,7 +28,7 @@ func TestBackupYieldsOnlyBesideRequests(t *testing.T) {
 			check(db.Put([]byte("key"), make([]byte, 4<<20), lsm.NoSync))
 			store, err := tier.OpenDir(t.TempDir())
 			check(err)
-			b := &Manager{node: replication.NewNode(db, replication.NodeOptions{}), data: dir,
+			b := &Manager{node: node.New(db, node.Options{}), data: dir,
 				log: slog.New(slog.DiscardHandler)}
 			get := wire.Request{Kind: wire.KindGet, Key: []byte("missing")}
 			for range requests {

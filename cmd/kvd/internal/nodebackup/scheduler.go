@@ -10,7 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm/backup"
-	"kvd/replication"
+	"kvd/replication/cluster"
 )
 
 // Schedule is a backup schedule, either as given by a node's flags or as in force.
@@ -173,7 +173,7 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 	}
 	// The other members have taken the checkpoints of that backup without this node, or a copy of
 	// the node has used its timestamp.
-	if errors.Is(err, replication.ErrBackupTooLate) || errors.Is(err, backup.ErrMomentTaken) {
+	if errors.Is(err, cluster.ErrBackupTooLate) || errors.Is(err, backup.ErrMomentTaken) {
 		s.missed = moment
 	}
 	return action, err

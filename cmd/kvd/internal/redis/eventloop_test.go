@@ -16,17 +16,17 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
+	"kvd/replication/node"
 )
 
 // serveDisk starts a front end on a standalone node that keeps nothing in memory after a flush.
 func serveDisk(t *testing.T) (*Server, *lsm.DB) {
 	t.Helper()
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20, CacheBytes: -1})
-	if err := errors.Join(err, replication.FoundAlone(db)); err != nil {
+	if err := errors.Join(err, node.FoundAlone(db)); err != nil {
 		t.Fatal(err)
 	}
-	node := replication.NewNode(db, replication.NodeOptions{})
+	node := node.New(db, node.Options{})
 	d := New(Options{Node: node, Store: frontend.Standalone(node), Logger: slog.New(slog.DiscardHandler)})
 	if err := d.Listen("127.0.0.1:0"); err != nil {
 		t.Fatal(err)

@@ -13,8 +13,8 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/node"
 )
 
 func padded(i, width int) string { return fmt.Sprintf("%0*d", width, i) }
@@ -189,10 +189,10 @@ func serveFromDisk(b *testing.B) *Server {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { _ = db.Close() })
-	if err := replication.FoundAlone(db); err != nil {
+	if err := node.FoundAlone(db); err != nil {
 		b.Fatal(err)
 	}
-	return serveNode(b, replication.NewNode(db, replication.NodeOptions{}), Options{})
+	return serveNode(b, node.New(db, node.Options{}), Options{})
 }
 
 // BenchmarkSortedSetAdd measures one round trip of a ZADD that gives a member a random score. That

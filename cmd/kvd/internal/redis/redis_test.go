@@ -24,8 +24,8 @@ import (
 	"kvd/cmd/kvd/internal/redis/resp"
 	"kvd/cmd/kvprove/testform"
 	"kvd/netquic"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/node"
 	"kvd/replication/wire"
 )
 
@@ -46,7 +46,7 @@ func serve(t testing.TB, o Options) *Server {
 	return serveNode(t, storetest.Node(t), o)
 }
 
-func serveNode(t testing.TB, node *replication.Node, o Options) *Server {
+func serveNode(t testing.TB, node *node.Node, o Options) *Server {
 	t.Helper()
 	o.Store, o.Logger = frontend.Standalone(node), slog.New(slog.DiscardHandler)
 	if o.Bucket != asCluster {

@@ -9,6 +9,7 @@ import (
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/stats"
 	"kvd/replication/wire"
@@ -30,7 +31,7 @@ type Node struct {
 type Local struct {
 	Phase    Phase
 	Address  string // the listen address
-	Requests replication.Metrics
+	Requests node.Metrics
 	Counts   stats.Counts // zero on a standalone node, as is Peers
 	Peers    netquic.PeerMetrics
 
@@ -38,7 +39,7 @@ type Local struct {
 	MemtableLimit int64
 
 	// The remaining fields are more expensive, and are collected only for the web page.
-	StandaloneKeys uint64               // see replication.Node.EstimateKeys
+	StandaloneKeys uint64               // see node.Node.EstimateKeys
 	Members        *wire.ClusterMembers // nil if the request for it failed
 }
 

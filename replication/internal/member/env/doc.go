@@ -30,7 +30,7 @@
 // # Adding a replication mode
 //
 // The interface is internal, so a mode must be part of this repository. A minimal example is in
-// replication/testdata/singleowner.
+// replication/cluster/testdata/singleowner.
 //
 //  1. Create a package under replication/internal with a [ModeSpec]. It declares which keys the
 //     mode serves, and whether it has inline reads, batches and transactions.

@@ -1,6 +1,6 @@
 // Package simdisk is the disk of a simulated node: an in-memory replica.Store that loses unsynced
 // writes in a crash, and can fill up, stall, fail or lose its object store. Only tests use it. It
-// does not import package replication, so a test can also open a single replica on the zero Disk.
+// does not import package cluster, so a test can also open a single replica on the zero Disk.
 package simdisk
 
 import (

@@ -17,17 +17,17 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
 // Node returns an in-memory standalone node. It is closed after any cleanup that the test registers
 // later.
-func Node(t testing.TB) *replication.Node {
+func Node(t testing.TB) *node.Node {
 	t.Helper()
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
-	if err := errors.Join(err, replication.FoundAlone(db)); err != nil {
+	if err := errors.Join(err, node.FoundAlone(db)); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
@@ -35,7 +35,7 @@ func Node(t testing.TB) *replication.Node {
 			t.Error(err)
 		}
 	})
-	return replication.NewNode(db, replication.NodeOptions{})
+	return node.New(db, node.Options{})
 }
 
 // SetRule changes the rule of a bucket through a store of package frontend.

@@ -1,0 +1,173 @@
+package cluster
+
+import (
+	"errors"
+	"sync"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
+)
+
+// The methods here make a Cluster the gate of its transport (netquic.PeerGate), which decides
+// whether a node with a valid certificate may connect. A copy of a node has the same certificate as
+// the original, so each node also sends a claim, which identifies its cluster, disk and topology.
+// The rules that judge a claim, and the reasons for a rejection, are in admission.go.
+//
+// A rival is another connection that is open under the name of a connecting node. It belongs either
+// to a copy of that node, or to its previous process, which was killed.
+
+const (
+	// rivalTimeout is longer than the connection of a killed process stays open. A rival that
+	// lasts for so long is a running process.
+	rivalTimeout = 12 * time.Second
+	// redialInterval is longer than the pause between two attempts of a node to connect.
+	redialInterval = 10 * time.Second
+)
+
+// errDuplicate stops a node that no peer admits because another process has its name.
+var errDuplicate = errors.New("another process is connected to the cluster under the ID of this " +
+	"node; a copy of a data directory cannot run beside the original")
+
+// streak tracks an event that repeats at every attempt to connect, such as a rejection. A pause of
+// more than redialInterval ends it. Only the first event of a streak is logged.
+type streak struct{ first, last time.Time }
+
+// streaks are the current streaks, by node name and event. The zero value is ready for use.
+type streaks struct {
+	mu  sync.Mutex
+	all map[[2]string]streak
+}
+
+// repeat records an occurrence of an event that concerns a node, and returns for how long it has
+// been repeating.
+func (s *streaks) repeat(name, event string) (lasted time.Duration, isFirst bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now := time.Now()
+	key := [2]string{name, event}
+	x := s.all[key]
+	isFirst = now.Sub(x.last) > redialInterval
+	if isFirst {
+		x.first = now
+	}
+	if s.all == nil {
+		s.all = make(map[[2]string]streak)
+	}
+	s.all[key] = streak{x.first, now}
+	return now.Sub(x.first), isFirst
+}
+
+// PeerClaim returns what this node states about itself when it connects to a peer.
+func (c *Cluster) PeerClaim() []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return ownClaim(c.core.Env).encode()
+}
+
+// AdmitPeer returns "" if the node that connects from addr may act as the member with this name,
+// and otherwise the reason for rejecting it. rival is the address of another connection with the
+// same name.
+func (c *Cluster) AdmitPeer(name, addr, rival string, claim []byte) (rejection string) {
+	from := caller{claim: decodeClaim(claim), addr: addr, hasRival: rival != ""}
+	c.mu.Lock()
+	own := ownClaim(c.core.Env)
+	onRecordedDisk := c.core.Env.OnRecordedDisk()
+	m, isMember := c.core.Env.Place.Member(ring.NodeID(name))
+	from.isReached = c.core.Env.Link(m.ID).Up || addr == m.Addr
+	c.mu.Unlock()
+
+	// A non-member has no recorded disk to compare. Its call may still show that this node has
+	// bootstrapped a second cluster; see admission_nonmember.go.
+	if !isMember {
+		c.handleNonMember(name, own, from)
+		return ""
+	}
+
+	rejection = admit(own, onRecordedDisk, m, from)
+	if rejection == "" {
+		return ""
+	}
+
+	lasted, isFirst := c.rejections.repeat(name, "rejected: "+rejection)
+	if isFirst {
+		c.options.Logger.Warn("rejected a connection from a node", "node", name, "address", addr,
+			"reason", rejection)
+	}
+	// The duplicate has persisted, so report that two nodes use this ID.
+	if rejection == rejectDuplicate && lasted > rivalTimeout/2 {
+		c.PeerDuplicated(name, []string{rival, addr})
+	}
+	return rejection
+}
+
+// PeerRefused notifies the node that it rejected a peer's certificate or, if byPeer is set, that
+// the peer rejected this node's certificate.
+func (c *Cluster) PeerRefused(name string, byPeer bool, err error) {
+	switch _, isMember := c.placement().Member(ring.NodeID(name)); {
+	case byPeer:
+		c.warnUnlessConnected(name, err, "a peer rejects this node as a non-member, as declared "+
+			"dead, or for an invalid certificate; the peer's log has the reason")
+		c.mu.Lock()
+		c.core.Env.SetStanding(ring.NodeID(name), env.Rejecting)
+		c.mu.Unlock()
+		c.updateRejection()
+	case name != "" && !isMember:
+		c.warnUnlessConnected(name, err,
+			"rejected a node that is not a member of the cluster or was declared dead")
+	default:
+		c.options.Logger.Warn("rejected a peer's certificate", "node", name, "reason", err)
+	}
+}
+
+// joinGrace is the time in which the members normally learn of a node that has joined, and connect
+// to it.
+const joinGrace = 3 * time.Second
+
+// warnUnlessConnected logs the rejection of a non-member. A node that has just joined connects to
+// the members at once, and those that have not learned of it yet reject it. That is harmless, so
+// the message becomes a warning only if the two nodes are still not connected after joinGrace.
+func (c *Cluster) warnUnlessConnected(name string, err error, message string) {
+	c.options.Logger.Info(message, "node", name, "reason", err)
+
+	time.AfterFunc(joinGrace, func() {
+		c.mu.Lock()
+		_, isMember := c.core.Env.Place.Member(ring.NodeID(name))
+		isConnected := isMember && c.core.Env.Link(ring.NodeID(name)).Up
+		c.mu.Unlock()
+
+		if !isConnected && !c.stopped.Load() {
+			c.options.Logger.Warn(message, "node", name, "reason", err)
+		}
+	})
+}
+
+// PeerRejected is called each time a peer rejects a connection from this node.
+func (c *Cluster) PeerRejected(name, rejection string) {
+	lasted, isFirst := c.rejections.repeat(name, "rejects: "+rejection)
+	if isFirst {
+		c.options.Logger.Warn("a node rejects connections from this one", "node", name, "reason",
+			rejection)
+	}
+	// rejectForked means that this node comes from a later forced recovery than the peer, so the
+	// peer may be the obsolete one. This node therefore does not count the rejection against
+	// itself, and treats the peer as down.
+	if rejection == rejectForked {
+		return
+	}
+
+	c.mu.Lock()
+	c.core.Env.SetStanding(ring.NodeID(name), env.Rejecting)
+	isAdmitted := c.core.Env.Standings[env.Accepting] > 0
+	c.mu.Unlock()
+
+	// The node rejects clients while more peers reject it than accept it. It stops altogether if
+	// its disk has been replaced, or if it is a duplicate that no peer admits.
+	c.updateRejection()
+	switch {
+	case rejection == rejectReplaced:
+		c.signalGone(ErrReplaced)
+	case rejection == rejectDuplicate && lasted > rivalTimeout && !isAdmitted:
+		c.signalGone(errDuplicate)
+	}
+}

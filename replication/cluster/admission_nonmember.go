@@ -1,0 +1,136 @@
+package cluster
+
+import (
+	"fmt"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/wire"
+)
+
+// A node that has lost its disk starts as it did at its very first start, and so bootstraps a
+// second cluster. Clients would mistake that for the real one. The node detects this when a
+// non-member connects: a node with a valid certificate that is not in the topology here, but treats
+// this node as its peer. There are two cases:
+//
+//   - A single node has bootstrapped a cluster with a random ID. It refuses clients for as long as
+//     the non-member keeps connecting.
+//   - Nodes with a member list have bootstrapped a cluster with the ID of the real one. They refuse
+//     clients until they have rejoined it, or until all of them have completed the bootstrap. The
+//     latter is how an operator rebuilds a cluster on purpose.
+
+// WatchesNonMembers reports whether this node may have begun a second cluster: it is the only
+// member that its cluster has ever had, or has not completed the bootstrap.
+func (c *Cluster) WatchesNonMembers() bool {
+	return c.hasAlwaysBeenOnlyMember() || c.isBootstrapping()
+}
+
+func (c *Cluster) hasAlwaysBeenOnlyMember() bool {
+	place := c.placement()
+	return place.Epoch == 1 && len(place.Members) == 1
+}
+
+// isBootstrapping reports whether this node was started with a list of several members, and still
+// has version 1 of the topology, which it has built from that list. A turn is such a version.
+func (c *Cluster) isBootstrapping() bool {
+	return c.core.Env.PublishedVersion() == 1 && len(c.placement().Members) > 1
+}
+
+// secondClusterError refuses clients of a node that another cluster counts as its member.
+type secondClusterError struct {
+	self, by, addr string    // this node, and the name and address of the non-member
+	seen           time.Time // when it last connected
+	hasList        bool      // this node was bootstrapped from a member list
+	hasData        bool      // this node may have stored data
+}
+
+func (e *secondClusterError) Error() string {
+	rejoin := fmt.Sprintf("stop this node, empty its data directory and start it with --join %s",
+		e.addr)
+	if !e.hasList {
+		return fmt.Sprintf("this node is a single-node cluster, but %s at %s belongs to another "+
+			"cluster that has %s as a member; if %[3]s lost its disk, %s", e.by, e.addr, e.self,
+			rejoin)
+	}
+
+	advice := "If this node does not rejoin it within a minute, "
+	if e.hasData {
+		advice = "This node keeps the writes that it has stored since. To rejoin without them, "
+	}
+	return fmt.Sprintf("the --cluster list of %s is outdated: %s at %s belongs to a cluster that "+
+		"has grown from that list. %s%s. To build a new cluster instead, stop the old members, "+
+		"and start all listed nodes", e.self, e.by, e.addr, advice, rejoin)
+}
+
+func (e *secondClusterError) Unwrap() error { return wire.ErrDraining }
+
+// handleNonMember handles a connection from a non-member that treats this node as its peer. If that
+// shows that this node has bootstrapped a second cluster, the node starts to refuse clients. A
+// claim is what a node states about its cluster, disk and topology when it connects; see peerClaim.
+// The argument own is that of this node.
+func (c *Cluster) handleNonMember(name string, own peerClaim, from caller) {
+	// The node goes on only in the two cases at the top of this file:
+	//
+	//   - The caller's cluster has another ID, and this node has always been the only member.
+	//   - hasOutdatedList: the caller's cluster has the same ID, but has moved past the first
+	//     topology.
+	//
+	// A node whose data is a copy from another disk (restored) does not count as having the same
+	// ID.
+	hasSameID := from.claim != nil && from.claim.cluster == own.cluster && !own.restored
+	hasOutdatedList := hasSameID && !from.claim.restored && from.claim.version > 1 &&
+		c.isBootstrapping()
+	if !hasOutdatedList && (hasSameID || !c.hasAlwaysBeenOnlyMember()) {
+		return
+	}
+
+	err := &secondClusterError{self: string(c.options.Self), by: name, addr: from.addr,
+		seen: time.Now(), hasList: hasOutdatedList, hasData: !c.hasNoData()}
+	if c.secondCluster() == nil {
+		c.options.Logger.Error("rejecting client requests", "reason", err)
+	}
+	c.second.Store(err)
+}
+
+func (c *Cluster) hasNoData() bool {
+	return c.beganWithoutData && c.replica.ObjectsWritten() == 0
+}
+
+// secondCluster returns an error while the node refuses clients because it has bootstrapped a
+// second cluster, and otherwise nil.
+func (c *Cluster) secondCluster() error {
+	switch err := c.second.Load(); {
+	case err == nil:
+		// No member of another cluster has connected.
+	case err.hasList && c.isBootstrapping(), !err.hasList && time.Since(err.seen) < redialInterval:
+		return err
+	}
+	return nil
+}
+
+// FormerCluster returns the address of a member of the cluster that this node should rejoin with
+// [Cluster.Rejoin], or "". There is one if this node has no data and an outdated member list, and
+// that member has called it.
+func (c *Cluster) FormerCluster() (addr string) {
+	if err := c.second.Load(); err != nil && c.isBootstrapping() && c.hasNoData() {
+		return err.addr
+	}
+	return ""
+}
+
+// Rejoin adopts the encoded topology that the caller has fetched from the address that
+// FormerCluster returned. It does nothing if FormerCluster no longer returns an address.
+func (c *Cluster) Rejoin(topology []byte) {
+	adopt := func() {
+		if c.FormerCluster() == "" {
+			return
+		}
+		if err := c.core.Topology.Manager.ApplyEncoded(topology); err != nil {
+			c.options.Logger.Error("cannot rejoin the cluster", "error", err)
+		}
+	}
+
+	s := c.newStepBatch()
+	s.AddTasks([]env.Task{{Shard: env.Control, Run: adopt}})
+	c.drive(s)
+}

@@ -1,0 +1,103 @@
+package cluster
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// A node that most of its peers reject has been declared dead or removed, or has another member
+// list or other bucket rules than they have. It would give clients a wrong ring, with which some
+// requests would succeed and others fail. It therefore rejects all client requests.
+
+// rejectedError rejects a client request. It wraps ErrDraining, so that clients try another node.
+type rejectedError struct{ by []ring.NodeID }
+
+func (e *rejectedError) Error() string {
+	return fmt.Sprintf("this node is rejected by %s. Possible causes: it was declared dead or "+
+		"removed (join again with an empty data directory); its --cluster list, --buckets or "+
+		"certificate does not match the cluster's; or it is a copy of a running node",
+		env.JoinIDs(e.by))
+}
+
+func (e *rejectedError) Unwrap() error { return wire.ErrDraining }
+
+// checkServing returns the reason why client requests are rejected, or nil if they are served.
+func (c *Cluster) checkServing() error {
+	if err := c.checkServingWithoutDisk(); err != nil {
+		return err
+	}
+	return c.replica.StallError()
+}
+
+// checkServingWithoutDisk is checkServing for requests that do not need the local disk.
+func (c *Cluster) checkServingWithoutDisk() error {
+	if c.node.IsDraining() {
+		return wire.ErrDraining
+	}
+	if e := c.rejected.Load(); e != nil {
+		return e
+	}
+	return c.secondCluster()
+}
+
+// exclusion tracks how long this node has been rejected, and whether that has been logged.
+type exclusion struct {
+	since    time.Time
+	isLogged bool
+}
+
+// exclusionPause is how long a rejection lasts before it is logged as an error. A node that has
+// just joined is rejected until the other members learn of it.
+const exclusionPause = 2 * time.Second
+
+// updateRejection makes the node reject clients while more peers reject it than accept it.
+func (c *Cluster) updateRejection() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	// was is the error with which clients have been rejected so far, or nil. The first switch only
+	// logs. The second one replaces the error, which lists the peers that reject this node.
+	was, is := c.rejected.Load(), c.core.Env.IsRejected()
+	x := &c.exclusion
+	switch {
+	case is && was == nil:
+		*x = exclusion{since: time.Now()}
+	case is && !x.isLogged && time.Since(x.since) > exclusionPause:
+		x.isLogged = true
+		c.options.Logger.Error("rejecting client requests: the other members reject this node",
+			"reason", was)
+	case !is && was != nil && x.isLogged:
+		c.options.Logger.Info("serving client requests again: the other members accept this node")
+	}
+
+	switch {
+	case is && (was == nil || len(was.by) != c.core.Env.Standings[env.Rejecting]):
+		c.rejected.Store(&rejectedError{c.core.Env.RejectedBy()})
+	case !is && was != nil:
+		c.rejected.Store(nil)
+	}
+}
+
+// PeerDuplicated is called repeatedly while two nodes use the same ID, with their addresses. If the
+// ID is this node's own, the other node's address is unknown.
+func (c *Cluster) PeerDuplicated(name string, addrs []string) {
+	id := ring.NodeID(name)
+	if id == c.options.Self {
+		self, _ := c.placement().Member(id)
+		addrs = []string{self.Addr, "elsewhere"}
+	}
+	slices.Sort(addrs)
+	c.mu.Lock()
+	isNew := c.core.NoteDuplicate(id, addrs, c.instant().Since)
+	c.mu.Unlock()
+	if isNew {
+		c.options.Logger.Error("two nodes use the same ID; stop one of them, or writes will be "+
+			"lost", "node", name, "addresses", strings.Join(addrs, ", "))
+	}
+}

@@ -1,0 +1,248 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"time"
+
+	"kvd/lsm/budget"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/sender"
+	"kvd/replication/node"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// This file has the three ways in which the transport passes a client request to a member: TryCall
+// responds at once or declines, Start calls back when the response is ready, and Call blocks. The
+// core is the member's state machine; see [Cluster]. The last argument of wire.AppendError says
+// whether the request may have written something.
+
+// TryCall serves a request that needs no other node and does not block: a read with R = 1 of a key
+// that is stored here.
+func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
+	if len(req) < 2 || wire.Kind(req[0]) != wire.KindRead || c.checkServing() != nil {
+		return dst, false
+	}
+
+	op, err := wire.DecodeOp(req)
+	if err != nil || op.Level != ring.One || op.Synced || op.Check() != nil {
+		return dst, false
+	}
+
+	part := ring.PartitionOf(op.Key)
+	place := c.placement()
+	// Only an owner that has received all of its data may serve the read by itself.
+	if !place.Owns(c.options.Self, part) || c.replica.IsCatchingUp() ||
+		!c.core.HasInlineReads(op.Key, c.replica.Policy(op.Key)) {
+		return dst, false
+	}
+
+	start := time.Now()
+	buf := node.ReadBuffers.Get().(*[node.ReadBufferBytes]byte)
+	defer node.ReadBuffers.Put(buf)
+
+	o, _, done, err := c.replica.TryReadInto(buf[:0], part, op.Key)
+	// Stamp is the partition epoch. If it has changed during the read, the node may no longer own
+	// the partition.
+	if !done || err != nil || c.placement().EpochOf(part) != place.EpochOf(part) {
+		return dst, false // Call may read from disk, or use another replica
+	}
+
+	c.node.Counters.Ops[wire.KindRead].Record(time.Since(start), true)
+	resp := wire.AppendReadResponse(dst, &op, &o, c.expiryTime(start), c.id,
+		[]ring.NodeID{c.options.Self})
+	c.node.Counters.Keys.Note(op.Key, len(resp)-len(dst))
+	return resp, true
+}
+
+// Call serves any request. Failures are encoded in the response, so the error is always nil.
+func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if len(req) == 0 {
+		return c.node.Call(ctx, req, dst)
+	}
+
+	kind := wire.Kind(req[0])
+	switch kind {
+	case wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply:
+		return c.serveBasic(ctx, req, dst), nil
+	case wire.KindMultiRead, wire.KindMultiWrite:
+		return c.serveMulti(ctx, req, dst), nil
+	case wire.KindDigest:
+		return c.serveDigest(ctx, req, dst), nil
+	case wire.KindScan:
+		return wire.AppendError(dst, &wire.MessageError{Kind: kind,
+			Reason: "a cluster must be scanned partition by partition"}, false), nil
+	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindExplain,
+		wire.KindRing, wire.KindMembers, wire.KindChange, wire.KindTransact,
+		wire.KindJournal, wire.KindAwait:
+		// The core serves these; see below.
+	default:
+		return c.node.Call(ctx, req, dst)
+	}
+
+	if err := c.checkServingFor(ctx, kind); err != nil {
+		c.node.Counters.Refused.Add(1)
+		return wire.AppendError(dst, err, false), nil
+	}
+	if err := c.node.AllowBackupSetting(req); err != nil {
+		return wire.AppendError(dst, err, false), nil
+	}
+	if kind == wire.KindAwait {
+		return append(dst, c.await(ctx, req)...), nil
+	}
+	if kind == wire.KindTransact {
+		return append(dst, c.transact(ctx, req)...), nil
+	}
+
+	began := time.Now()
+	resp := c.callCore(ctx, req)
+	if kind == wire.KindPage && isYieldingPage(req, resp) {
+		// A long scan yields to other requests; see background.go.
+		c.node.YieldPage(ctx, began, len(resp))
+	}
+	return append(dst, resp...), nil
+}
+
+// callCore passes a request to the core and waits for the response, which arrives by the deadline.
+func (c *Cluster) callCore(ctx context.Context, req []byte) []byte {
+	hasWaited := c.awaitEviction(ctx, req)
+	answer := make(chan []byte, 1)
+	lease := budget.LeaseOf(ctx)
+	deliver := func(resp []byte) {
+		answer <- c.node.ReserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
+	}
+	c.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
+		[]func([]byte){deliver}, c.invocations.isHandler(ctx))
+	if hasWaited {
+		// Report a lack of replicas as an overload, which the client retries; see cache.go.
+		return afterDelay(<-answer)
+	}
+	return <-answer
+}
+
+// Starts reports whether Start accepts req. It accepts reads and writes, unless the work queue is
+// so long that Start might block, or a write must wait for eviction. The transport then uses Call.
+func (c *Cluster) Starts(req []byte) bool {
+	if len(req) == 0 || c.checkServing() != nil || len(c.work) > workQueue/2 {
+		return false
+	}
+	switch wire.Kind(req[0]) {
+	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact:
+		return !c.mustAwaitEviction(req)
+	}
+	return false
+}
+
+// Start passes requests to the core. Each request receives a response by its deadline.
+func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
+	c.start(reqs, deadlines, answers, false) // false: the limit on requests in flight applies
+}
+
+// start implements Start. areAccepted exempts the requests from the limit on those in flight. It is
+// set for the requests of an InvokeHandler, whose invocation the node has accepted already.
+func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte),
+	areAccepted bool) {
+	now := time.Now()
+	reads := c.node.Counters.Keys.NoteRequests(reqs)
+	s := c.newStepBatch()
+	for i, req := range reqs {
+		s.calls = append(s.calls, pendingCall{kind: wire.Kind(req[0]), began: now,
+			answer: answers[i]})
+		if reads != nil {
+			s.calls[i].read = reads[i]
+		}
+	}
+
+	var isOpen bool
+	s.tokens, isOpen = c.calls.add(s.tokens[:0], s.calls)
+	clear(s.calls)
+	s.calls = s.calls[:0]
+
+	for i, req := range reqs {
+		switch left := deadlines[i].Sub(now); {
+		case !isOpen:
+			answers[i](wire.AppendError(nil, wire.ErrDraining, false))
+		case left > 0:
+			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
+			s.AddRequest(s.tokens[i], req, now.Sub(c.born)+left, areAccepted)
+		default:
+			// The deadline has passed already.
+			if call, ok := c.calls.take(s.tokens[i]); ok {
+				c.deliverResponses([]answeredCall{
+					{call, wire.AppendError(nil, context.DeadlineExceeded, false)}})
+			}
+		}
+	}
+	c.drive(s)
+}
+
+// serveBasic serves a basic request, from a client that is unaware of clusters, at QUORUM. Of
+// several siblings, a get returns the most recently written.
+func (c *Cluster) serveBasic(ctx context.Context, req, dst []byte) []byte {
+	r, err := wire.DecodeRequest(req)
+	if err != nil {
+		c.node.Counters.Malformed.Add(1)
+		return wire.AppendError(dst, err, false)
+	}
+
+	op := &wire.Op{Kind: wire.KindRead, Key: r.Key}
+	switch r.Kind {
+	case wire.KindPut, wire.KindDelete:
+		op = &wire.Op{Kind: wire.KindWrite, Key: r.Key, Value: r.Value, Durability: r.Durability,
+			Tombstone: r.Kind == wire.KindDelete}
+	case wire.KindApply:
+		op = r.Batch()
+	}
+
+	answer, _ := c.Call(ctx, op.AppendTo(nil), nil)
+	body, err := wire.DecodeResponse(answer)
+	if err != nil {
+		return append(dst, answer...)
+	}
+	if r.Kind != wire.KindGet {
+		return append(dst, byte(wire.StatusOK))
+	}
+
+	a, err := wire.DecodeOpResponse(body, true) // true: the response is that to a read
+	if err != nil {
+		return wire.AppendError(dst, err, false)
+	}
+	if len(a.Values) == 0 {
+		return append(dst, byte(wire.StatusNotFound))
+	}
+	return append(append(dst, byte(wire.StatusOK)), a.Values[0]...)
+}
+
+// isYieldingPage reports whether a response is a full page of a scan that may yield, which means
+// that the node delays its pages in favor of other requests. A client allows that by setting the
+// limit of the page to sender.YieldingLimit.
+func isYieldingPage(req, resp []byte) bool {
+	if len(resp) < wire.MaxPageBytes/4 { // responses lack the clocks that count toward a page
+		return false
+	}
+	op, err := wire.DecodeOp(req)
+	if err != nil || op.Limit != sender.YieldingLimit {
+		return false
+	}
+	if op.LastPart != 0 { // a span of partitions has a format of its own
+		return true
+	}
+	_, hasMore, err := wire.AdvancePage(&op, resp[1:])
+	return err == nil && hasMore
+}
+
+// await serves a KindAwait on a cluster member. The response carries no data, so a wait that ends
+// early simply succeeds, and the watcher reads the journal again.
+func (c *Cluster) await(ctx context.Context, req []byte) []byte {
+	answer := make(chan []byte, 1)
+	c.Start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
+		[]func([]byte){func(resp []byte) { answer <- bytes.Clone(resp) }})
+	select {
+	case resp := <-answer:
+		return resp
+	case <-ctx.Done():
+	case <-c.node.Draining():
+	}
+	return []byte{byte(wire.StatusOK)}
+}

@@ -1,0 +1,73 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"kvd/replication/access"
+	"kvd/replication/internal/core"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/wire"
+)
+
+// memberUsers is the UsersStore of a cluster member.
+type memberUsers struct{ c *Cluster }
+
+func (m memberUsers) Policy() (*access.Policy, error) {
+	m.c.mu.Lock()
+	defer m.c.mu.Unlock()
+	if u := &m.c.core.Topology.Users; !u.IsCurrent() || u.Guard().Stale() {
+		// Clients retry this status on another node.
+		return nil, fmt.Errorf("%w: %v", wire.ErrOverloaded, access.ErrStale)
+	}
+	return m.c.node.Guard().Policy(), nil
+}
+
+// Change runs the change in the control shard, the part of the core that handles the topology and
+// the users (see Cluster), and waits for the outcome. It passes the change already decoded, because
+// decoding a large one would hold up that shard.
+func (m memberUsers) Change(ctx context.Context, change access.Change) (resp wire.UsersResponse,
+	err error) {
+	c := m.c
+	left := min(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)), core.MaxRequestTime)
+	if err := c.checkServing(); err != nil {
+		return resp, err
+	}
+
+	type outcome struct {
+		resp wire.UsersResponse
+		err  error
+	}
+	done := make(chan outcome, 1)
+	s := c.newStepBatch()
+	s.Post(env.Control, func() {
+		e := c.core.Env
+		c.core.Topology.Users.Change(change, e.InnerDeadline(e.Now.Since+left),
+			func(resp wire.UsersResponse, err error) { done <- outcome{resp, err} })
+	})
+
+	c.drive(s)
+	select {
+	case o := <-done:
+		return o.resp, o.err
+	case <-c.ended:
+		return resp, fmt.Errorf("%w: the node stopped during the change", wire.ErrInDoubt)
+	case <-ctx.Done():
+		return resp, fmt.Errorf("%w: %v", wire.ErrInDoubt, ctx.Err())
+	}
+}
+
+// logStaleUsers logs when the node starts or stops refusing clients for lack of the current users.
+// It returns the argument for the next call.
+func (c *Cluster) logStaleUsers(wasStale bool) (isStale bool) {
+	isStale = c.node.Guard().Stale()
+	switch {
+	case isStale && !wasStale:
+		c.options.Logger.Warn("refusing clients until this node has received the current users " +
+			"from another member")
+	case wasStale && !isStale:
+		c.options.Logger.Info("received the current users")
+	}
+	return isStale
+}

@@ -1,6 +1,0 @@
-package replication
-
-import "kvd/replication/internal/member/env"
-
-// switches disable mechanisms of the core.
-type switches = env.Switches
