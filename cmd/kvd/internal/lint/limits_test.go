@@ -28,7 +28,7 @@ var statedLimits = map[string][]string{
 		"| Replicas of a key | {count ring.MaxReplicas} |",
 		"| Text of all bucket rules | {count ring.MaxBucketsBytes} bytes |",
 		"| Hints on a node for one target | {count wire.HintsMax} |",
-		"| Requests in flight on a node | one for each {size replication.pendingBytes} of",
+		"| Requests in flight on a node | one for each {size cluster.pendingBytes} of",
 		"| Wait of `kvd checkpoint`, `compact` and `scrub` | {time cli.CompactTimeout} |",
 		"| Wait of `kvd backup` | {time nodebackup.Timeout} per node |",
 
