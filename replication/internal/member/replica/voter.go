@@ -73,7 +73,8 @@ func (v *voter) vote(w *Work) (sync bool, err error) {
 	if !b.HasResponse || !b.NeedsSync() {
 		return false, nil
 	}
-	return true, SaveVotes(v.store, b.Voter.Disk, &record)
+	err = SaveVotes(v.store, b.Voter.Disk, &record)
+	return err == nil, err
 }
 
 // LoadVotes returns what the voter with this disk ID has promised and accepted. It ignores a record

@@ -373,3 +373,23 @@ func topologyOnly(v register.Value) *lsm.Batch {
 	b.Put(replica.TopologyKey, v.AppendTo(nil))
 	return &b
 }
+
+// A vote that the store had refused was once passed on to the sync. Its success then replaced the
+// error, and the voter sent a promise that it had not stored.
+func TestRefusedVoteIsNotSynced(t *testing.T) {
+	n := registerCluster(t, 3, 3).Nodes[0]
+	request := register.Message{Kind: register.Prepare, Ballot: register.Ballot{Round: 1000, Node: "n2"},
+		Voter: register.Voter{Node: n.ID, Disk: n.Disk.Number}}
+	message := env.Message{Kind: env.MsgRegister, Cluster: sim.ClusterID, Epoch: 1, ID: 5, Body: request.AppendTo(nil)}
+	effects := n.Core.Step(n.Instant(), env.Event{Kind: env.EventMessage, From: "n2", Message: message.AppendTo(nil)})
+	i := slices.IndexFunc(effects, func(f env.Effect) bool { return f.Work != nil && f.Work.Kind == replica.WorkVote })
+	if i < 0 {
+		t.Fatal("the node does not vote")
+	}
+
+	n.Disk.Full = true
+	vote := effects[i].Work
+	if needsSync := n.Replica.Do(vote); needsSync || vote.Result.Err == nil {
+		t.Errorf("the vote needs a sync: %v, after the error %v", needsSync, vote.Result.Err)
+	}
+}
