@@ -41,7 +41,7 @@ func (c *Cluster) schedule(w *replica.Work) bool {
 func (c *Cluster) logBackgroundError(w *replica.Work) {
 	_, isIOError := errors.AsType[*fs.PathError](w.Result.Err)
 	switch {
-	case w.Kind == replica.WorkIngest:
+	case w.Job == replica.JobIngestPages:
 		c.options.Logger.Warn("cannot ingest streamed partitions; using ordinary writes",
 			"error", w.Result.Err)
 	case w.For == env.ForPut && isIOError:
@@ -55,22 +55,25 @@ func (c *Cluster) logBackgroundError(w *replica.Work) {
 }
 
 // backgroundClass returns the class in which w is scheduled. Work for which a client may be
-// waiting, such as the recovery of acceptors without a quorum, is not background work. w.For names
-// the operation that has submitted w. Package background describes the classes.
+// waiting, such as the recovery of acceptors without a quorum, is not background work. Package
+// background describes the classes.
 func backgroundClass(w *replica.Work) (class background.Class, isBackground bool) {
-	switch w.For {
-	case env.ForPull:
-		return background.Transfer, true
-	case env.ForHandoff:
+	switch w.Job {
+	case replica.JobHashObjects, replica.JobReadMissing, replica.JobMergePage,
+		replica.JobIngestPages, replica.JobPersistTree:
+		return background.Transfer, !w.IsUrgent()
+	case replica.JobReadHints, replica.JobDeleteHints:
 		return background.Handoff, true
-	case env.ForSync, env.ForRetarget, env.ForRelist, env.ForLeaving:
+	case replica.JobBuildTrees, replica.JobRetargetHints, replica.JobReindexTombstones,
+		replica.JobDropPartition:
 		return background.Repair, true
-	case env.ForExpiry:
-		if w.Due.IsOverdue() {
+	case replica.JobPurgeExpired:
+		if w.IsOverdue {
 			return background.Overdue, true
 		}
 		return background.Reclaim, true
-	case env.ForCollect:
+	case replica.JobScanTombstones, replica.JobCheckTombstones, replica.JobRecordAgreement,
+		replica.JobPurgeTombstones, replica.JobCountTombstones:
 		return background.Reclaim, true
 	}
 

@@ -64,11 +64,7 @@ func (n *treesNode) open(want treeOutcome) {
 
 // build builds the trees that the node has not reused.
 func (n *treesNode) build() {
-	var all []replica.Entry
-	for _, part := range repair.Inspect(n.core.Repair).Unbuilt {
-		all = append(all, replica.Entry{Part: part})
-	}
-	w := &replica.Work{Kind: replica.WorkBuild, Entries: all}
+	w := replica.BuildTrees(repair.Inspect(n.core.Repair).Unbuilt, nil)
 	if n.replica.Do(w); w.Result.Err != nil {
 		n.t.Fatal(w.Result.Err)
 	}

@@ -151,7 +151,7 @@ func TestNewTopologyIsInAllShardsBeforeItIsStored(t *testing.T) {
 	effects := n.Core.Step(n.Instant(),
 		env.Event{Kind: env.EventMessage, From: e.NewOwner.ID, Message: m.AppendTo(nil)})
 	if !slices.ContainsFunc(effects,
-		func(f env.Effect) bool { return f.Work != nil && f.Work.Kind == replica.WorkApplyTopology }) {
+		func(f env.Effect) bool { return f.Work != nil && f.Work.Job == replica.JobApplyTopology }) {
 		t.Fatal("the topology is not stored")
 	}
 	for _, s := range n.Core.Shards {

@@ -272,9 +272,9 @@ func TestStreamSendsOnlyDurableWrites(t *testing.T) {
 		s, _ := watchedCluster(t, bucket)
 		n := s.Nodes[0]
 		part := ring.PartitionOf([]byte(bucket + "/1"))
-		w := &replica.Work{Kind: replica.WorkReadMissing, Part: part, Epoch: n.Core.Env.Place.EpochOf(part),
-			Limit: 1 << 20}
-		replica.StreamOf(w).Flags = replica.WithRecords
+		step := replica.StreamStep{Selection: replica.Selection{Flags: replica.WithRecords}, Root: replica.UnknownRoot}
+		w := replica.ReadMissing(part, step, nil, nil, 1<<20, nil)
+		w.Epoch = n.Core.Env.Place.EpochOf(part)
 		if needsSync := n.Replica.Do(w); !needsSync || !w.AwaitsSync() || len(w.Result.Entries) == 0 {
 			t.Errorf("a page of %d objects of %s does not await a sync", len(w.Result.Entries), bucket)
 		}

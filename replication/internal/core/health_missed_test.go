@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
@@ -36,9 +35,7 @@ var outages = map[string]outage{
 		heal := isolate(s, n)
 		return func() {
 			n.Do(func(c *sim.Core) {
-				c.Env.Do(&replica.Work{Kind: replica.WorkTakeCopies, For: env.ForCopies,
-					Part:   ring.PartitionOf([]byte("{t}")),
-					Copies: &replica.RecordTransfer{Promise: cas.AcceptorState{Gen: 7}}})
+				c.Env.Do(replica.RepairRecords(ring.PartitionOf([]byte("{t}")), nil, 7, func(uint64, error) {}))
 			})
 			heal()
 		}

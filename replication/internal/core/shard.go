@@ -47,7 +47,8 @@ func (s *Shard) addModes(g env.Guards) {
 		Messages: env.MessageHandlers{env.MsgForward: s.forwardedHere,
 			env.MsgForwarded: s.Env.ForwardResponse, env.MsgPing: s.Env.PingMessage,
 			env.MsgCompleteCommit: g.CompleteCommit},
-		Work: env.WorkHandlers{env.ForExplain: s.explainWork},
+		Work: env.WorkHandlers{env.ForExplain: s.explainWork,
+			env.ForJob: (*replica.Work).Continue},
 	})
 	for _, spec := range s.core.modes {
 		mode := spec.New(s.Env, g)

@@ -3,7 +3,6 @@ package linear
 import (
 	"slices"
 
-	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
@@ -17,32 +16,28 @@ import (
 // The field Digest carries the sender's purge generation. The store rejects records from before its
 // last purge of tombstones, because they could resurrect a deleted key.
 func (lm *Mode) copiesMessage(from ring.NodeID, m *env.Message) {
-	lm.env.Do(&replica.Work{Kind: replica.WorkTakeCopies, For: env.ForCopies, From: from, ID: m.ID,
-		Part: m.Part, Entries: keepObjects(m.Entries),
-		Copies: &replica.RecordTransfer{Promise: cas.AcceptorState{Gen: m.Digest}}})
-}
+	id, part, records := m.ID, m.Part, keepObjects(m.Entries)
+	lm.env.Do(replica.RepairRecords(part, records, m.Digest, func(laterGen uint64, err error) {
+		if id != 0 { // only hinted handoff sends an ID
+			lm.env.Counts.HintsReceived++
+		} else if err == nil {
+			lm.env.Counts.RepairsReceived += uint64(len(records))
+		}
 
-// copiesTaken acknowledges repaired records. If the store has rejected them, Result.Gen is its
-// purge generation. The sender is then told that generation, in a MsgCopies without records. Such a
-// message is not acknowledged in turn.
-func (lm *Mode) copiesTaken(w *replica.Work) {
-	if w.ID != 0 { // only hinted handoff sends an ID
-		lm.env.Counts.HintsReceived++
-	} else if w.Result.Err == nil {
-		lm.env.Counts.RepairsReceived += uint64(len(w.Entries))
-	}
-
-	ack := env.Message{Kind: env.MsgWriteAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
-	if w.Result.Gen > 0 && w.ID != 0 {
-		ack.Ack = env.AckStale // the sender keeps its hint
-	}
-	if len(w.Entries) > 0 {
-		lm.env.Send(w.From, env.ClassRequest, &ack)
-	}
-	if w.Result.Gen > 0 {
-		lm.env.Send(w.From, env.ClassBulk, &env.Message{Kind: env.MsgCopies, Part: w.Part,
-			Digest: w.Result.Gen})
-	}
+		// If the store has rejected the records, the sender is told the purge generation, in a
+		// MsgCopies without records. Such a message is not acknowledged in turn.
+		ack := env.Message{Kind: env.MsgWriteAck, ID: id, Ack: env.AckOf(err)}
+		if laterGen > 0 && id != 0 {
+			ack.Ack = env.AckStale // the sender keeps its hint
+		}
+		if len(records) > 0 {
+			lm.env.Send(from, env.ClassRequest, &ack)
+		}
+		if laterGen > 0 {
+			lm.env.Send(from, env.ClassBulk,
+				&env.Message{Kind: env.MsgCopies, Part: part, Digest: laterGen})
+		}
+	}))
 }
 
 // keepObjects copies entries out of a message.

@@ -69,30 +69,15 @@ func noteReads(e *env.Env, op *wire.Op) {
 	}
 }
 
-// survey implements cas.Leader.Survey. The result arrives at floorWorkDone.
+// survey implements cas.Leader.Survey.
 func (l *leaderOp) survey(s *floor.Survey) {
-	e := l.mode.env
-	w := replica.NewUnsyncedWork(&replica.Survey{Survey: s, Replica: e.Replica, Part: l.part},
-		env.ForFloor)
-	w.Part = l.part
-	e.Do(w)
-}
-
-// floorWorkDone passes a finished survey to the leader, or continues a sweep with its next step.
-func (lm *Mode) floorWorkDone(w *replica.Work) {
-	switch op := replica.OperationOf(w).(type) {
-	case *replica.Survey:
-		op.Err = w.Result.Err
-		l := lm.leaderOpOf(w.Part)
-		l.leader.Surveyed(op.Survey, lm.env.Clocks.ExpiryTime())
-		l.advance(lm.env)
-	case *replica.Sweep:
-		if next := op.NextWork(env.ForFloor); next != nil && w.Result.Err == nil {
-			lm.env.Do(next)
-		} else {
-			op.End()
-		}
-	}
+	lm, part := l.mode, l.part
+	lm.env.Do(replica.SurveyRecords(part, s, func(err error) {
+		s.Err = err
+		current := lm.leaderOpOf(part)
+		current.leader.Surveyed(s, lm.env.Clocks.ExpiryTime())
+		current.advance(lm.env)
+	}))
 }
 
 // sweep starts to delete the records that a partition's floors cover, if there are any. It may run
@@ -101,6 +86,16 @@ func (lm *Mode) floorWorkDone(w *replica.Work) {
 // the space.
 func (lm *Mode) sweep(part ring.Partition) {
 	if s := replica.BeginSweep(lm.env.Replica, part); s != nil {
-		lm.env.Do(s.NextWork(env.ForFloor))
+		lm.continueSweep(s)
 	}
+}
+
+func (lm *Mode) continueSweep(s *replica.Sweep) {
+	lm.env.Do(s.NextPage(func(err error) {
+		if err != nil || s.IsDone() {
+			s.End()
+			return
+		}
+		lm.continueSweep(s)
+	}))
 }

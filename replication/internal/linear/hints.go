@@ -138,22 +138,24 @@ func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 		}
 	}
 
-	for _, w := range hints.work {
-		e.Do(w)
+	for i, target := range hints.targets {
+		e.Do(replica.StoreRecordHints(target, hints.entries[i]))
 	}
 }
 
-// hintBatch collects one WorkHint for each target.
+// hintBatch collects the hints for each target.
 type hintBatch struct {
-	work []*replica.Work
-	keys replica.Arena
+	targets []uint32
+	entries [][]replica.Entry // parallel to targets
+	keys    replica.Arena
 }
 
 func (b *hintBatch) add(target uint32, part ring.Partition, key []byte) {
-	i := slices.IndexFunc(b.work, func(w *replica.Work) bool { return w.Target == target })
+	i := slices.Index(b.targets, target)
 	if i < 0 {
-		i = len(b.work)
-		b.work = append(b.work, replica.RecordHints.NewWork(replica.WorkHint, target))
+		i = len(b.targets)
+		b.targets = append(b.targets, target)
+		b.entries = append(b.entries, nil)
 	}
-	b.work[i].Entries = append(b.work[i].Entries, replica.Entry{Part: part, Key: b.keys.Copy(key)})
+	b.entries[i] = append(b.entries[i], replica.Entry{Part: part, Key: b.keys.Copy(key)})
 }

@@ -73,10 +73,7 @@ func (lm *Mode) Routes() env.Routes {
 			env.MsgCopies: lm.copiesMessage, env.MsgConfirm: lm.confirmMessage,
 			env.MsgSearch: lm.searchMessage,
 		},
-		Work: env.WorkHandlers{
-			env.ForPaxos: lm.acceptorResponded, env.ForAcceptorRecovery: lm.acceptorRecoveryWork,
-			env.ForCopies: lm.copiesTaken, env.ForFloor: lm.floorWorkDone,
-		},
+		Work: env.WorkHandlers{env.ForPaxos: lm.acceptorResponded},
 	}
 }
 

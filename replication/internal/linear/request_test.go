@@ -207,8 +207,8 @@ func TestAntiEntropyRepairsReproposedRecord(t *testing.T) {
 	part := ring.PartitionOf(key)
 	take := func(n *sim.Node, rec cas.Record) {
 		o := rec.Object()
-		w := &replica.Work{Kind: replica.WorkTakeCopies, Part: part, Copies: new(replica.RecordTransfer),
-			Epoch: math.MaxUint64, Entries: []replica.Entry{{Part: part, Key: key, Object: o.AppendTo(nil)}}}
+		w := replica.RepairRecords(part, []replica.Entry{{Part: part, Key: key, Object: o.AppendTo(nil)}}, 0, nil)
+		w.Epoch = math.MaxUint64
 		if n.Core.Env.Replica.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}

@@ -103,7 +103,7 @@ func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 	if w.Result.Err != nil {
 		return
 	}
-	if w.Kind == replica.WorkPurgeExpired {
+	if w.Job == replica.JobPurgeExpired {
 		k.checkPurged(n, w)
 		return
 	}

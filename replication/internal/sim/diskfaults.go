@@ -60,7 +60,7 @@ func (n *Node) isRefusedAsStalled(w *replica.Work) bool {
 	}
 	_, done := n.Replica.TryDo(w)
 	if done && !errors.Is(w.Result.Err, lsm.ErrDiskStalled) {
-		n.Cluster.Failf("%s has executed work of kind %d on a stalled disk", n.ID, w.Kind)
+		n.Cluster.Failf("%s has executed %q on a stalled disk", n.ID, w.Name())
 	}
 	return done
 }
@@ -169,7 +169,8 @@ const treeRetry = time.Minute
 // noteFailedBuild records if a failed disk has kept w from building a Merkle tree. Anti-entropy
 // cannot repair that replica until the next attempt.
 func (n *Node) noteFailedBuild(w *replica.Work) {
-	if w.Kind == replica.WorkBuild && w.Result.Err != nil && n.Disk.Failure != (simdisk.Failure{}) {
+	if w.Job == replica.JobBuildTrees && w.Result.Err != nil &&
+		n.Disk.Failure != (simdisk.Failure{}) {
 		n.Cluster.treesRetriedAt = n.Cluster.Net.Now() + treeRetry
 	}
 }

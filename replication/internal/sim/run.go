@@ -134,9 +134,10 @@ func (n *Node) trace(e env.Event) {
 		}
 
 	case env.EventWork:
-		if w := e.Work; w.Kind != replica.WorkBuild && w.Kind != replica.WorkScanTombstones {
-			fmt.Printf("%s work %d for %d part=%d key=%q durable=%v err=%v %s\n", at, w.Kind, w.For,
-				w.Part, w.Key, w.Result.Durable, w.Result.Err, DescribeObject(w.Result.Object))
+		if w := e.Work; w.Job != replica.JobBuildTrees && w.Job != replica.JobScanTombstones {
+			fmt.Printf("%s work %q for %d part=%d key=%q durable=%v err=%v %s\n", at, w.Name(),
+				w.For, w.Part, w.Key, w.Result.Durable, w.Result.Err,
+				DescribeObject(w.Result.Object))
 		}
 
 	case env.EventLink:

@@ -2,11 +2,12 @@ package repair
 
 import (
 	"errors"
+	"slices"
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
 )
 
 // Merkle trees are stored in the database, and every write updates them. A tree that is missing,
@@ -39,27 +40,24 @@ func (ae *AntiEntropy) retryCorruptTrees() {
 // buildNext starts to build the first trees of unbuilt.
 func (ae *AntiEntropy) buildNext() {
 	ae.isBuilding = true
-	w := &replica.Work{Kind: replica.WorkBuild, For: env.ForSync}
-	for _, part := range ae.unbuilt[:min(len(ae.unbuilt), treesPerBuild)] {
-		w.Entries = append(w.Entries, replica.Entry{Part: part})
-	}
-	ae.env.Do(w)
+	parts := slices.Clone(ae.unbuilt[:min(len(ae.unbuilt), treesPerBuild)])
+	ae.env.Do(replica.BuildTrees(parts, func(err error) { ae.buildDone(parts, err) }))
 }
 
 // buildDone handles the result of buildNext, and continues with the next trees.
-func (ae *AntiEntropy) buildDone(w *replica.Work) {
-	if w.Result.Err != nil { // probably corruption
-		for _, e := range w.Entries {
-			if t, _ := ae.env.Replica.Tree(e.Part); t == nil {
-				ae.corrupt = append(ae.corrupt, e.Part)
+func (ae *AntiEntropy) buildDone(parts []ring.Partition, err error) {
+	if err != nil { // probably corruption
+		for _, part := range parts {
+			if t, _ := ae.env.Replica.Tree(part); t == nil {
+				ae.corrupt = append(ae.corrupt, part)
 			}
 		}
 	}
-	if errors.Is(w.Result.Err, lsm.ErrTierAway) {
+	if errors.Is(err, lsm.ErrTierAway) {
 		ae.retryAt = min(ae.retryAt, ae.env.Now.Since+objectStoreRetry)
 	}
 
-	ae.unbuilt = ae.unbuilt[len(w.Entries):]
+	ae.unbuilt = ae.unbuilt[len(parts):]
 	if len(ae.unbuilt) == 0 {
 		ae.isBuilding = false
 		ae.next = ae.env.Now.Since + ae.env.Jitter(ae.env.Config.SyncInterval)

@@ -156,13 +156,12 @@ func TestHandoffKeepsNewerWrite(t *testing.T) {
 		t.Fatal(err)
 	}
 	// The acknowledgment of the older write arrives late.
-	w := &replica.Work{Kind: replica.WorkHintDone, Target: owners[0].ID.Number(), Part: part, Key: []byte("k"),
-		Digest: old.Digest()}
-	fallback.Replica.Do(w)
-	w.Target = owners[1].ID.Number()
-	fallback.Replica.Do(w)
-	if w.Result.Err != nil || !fallback.Has("k") {
-		t.Fatalf("the fallback replica has deleted the newer write: %v", w.Result.Err)
+	delivered := []replica.Entry{{Part: part, Key: []byte("k"), Digest: old.Digest()}}
+	for _, owner := range owners[:2] {
+		w := replica.DeleteHints(replica.ObjectHints, owner.ID.Number(), delivered, nil)
+		if fallback.Replica.Do(w); w.Result.Err != nil || !fallback.Has("k") {
+			t.Fatalf("the fallback replica has deleted the newer write: %v", w.Result.Err)
+		}
 	}
 }
 

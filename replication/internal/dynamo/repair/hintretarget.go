@@ -34,22 +34,14 @@ func (hh *Handoff) tickRetarget() {
 	if len(hh.toRetarget) == 0 || hh.env.Now.Since < hh.nextRetarget {
 		return
 	}
-	hh.nextRetarget = env.Never // until hintsRetargeted has the result
-	w := &replica.Work{Kind: replica.WorkRetargetHints, For: env.ForRetarget}
-	for _, part := range hh.toRetarget {
-		w.Entries = append(w.Entries, replica.Entry{Part: part})
-	}
+	hh.nextRetarget = env.Never // until the job has ended
+	parts := hh.toRetarget
 	hh.toRetarget = nil
-	hh.env.Do(w)
-}
-
-// hintsRetargeted handles the result of tickRetarget, and schedules a retry after an error.
-func (hh *Handoff) hintsRetargeted(w *replica.Work) {
-	hh.nextRetarget = 0
-	if w.Result.Err != nil {
-		hh.nextRetarget = hh.env.Now.Since + retargetRetry
-		for _, e := range w.Entries {
-			hh.toRetarget = append(hh.toRetarget, e.Part)
+	hh.env.Do(replica.RetargetHints(parts, func(err error) {
+		hh.nextRetarget = 0
+		if err != nil {
+			hh.nextRetarget = hh.env.Now.Since + retargetRetry
+			hh.toRetarget = append(hh.toRetarget, parts...)
 		}
-	}
+	}))
 }

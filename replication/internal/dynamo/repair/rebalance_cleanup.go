@@ -4,7 +4,6 @@ import (
 	"slices"
 	"time"
 
-	"kvd/lsm"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
@@ -26,7 +25,7 @@ type Cleanup struct {
 	parts    []ring.Partition          // deletion not yet started
 	next     time.Duration             // when parts is examined next
 	dropping map[ring.Partition]uint64 // started or finished, with the partition epoch
-	running  int                       // WorkDropPartition in progress
+	running  int                       // pages that are being deleted
 	// isSending means that this node is an outgoing owner of partitions that are still being
 	// copied, so more deletions will follow soon. Deletions then start in rounds, only once per
 	// dropInterval. Neighboring partitions share SSTables, and if they are deleted together,
@@ -112,33 +111,30 @@ func (cl *Cleanup) list() {
 // deletePage starts to delete a partition from the key lower on, or from its start if that is nil.
 func (cl *Cleanup) deletePage(part ring.Partition, lower []byte) {
 	cl.running++
-	cl.env.Do(&replica.Work{Kind: replica.WorkDropPartition, For: env.ForLeaving, Part: part,
-		Lower: lower, Durability: lsm.Sync})
+	epoch := cl.env.Place.EpochOf(part)
+	cl.env.Do(replica.DropPartition(part, lower, func(next []byte, err error) {
+		cl.pageDeleted(part, epoch, next, err)
+	}))
 }
 
-// pageDeleted continues once the deletion of a page is durable. A Work is reported first when it is
-// applied, which pageDeleted ignores, and again when it is durable. w.Epoch is the partition epoch
-// in which the deletion began.
-func (cl *Cleanup) pageDeleted(w *replica.Work) {
-	if w.Result.Err == nil && !w.Result.Durable {
-		return
-	}
-
+// pageDeleted continues once the deletion of a page, which began in the given partition epoch, is
+// durable or has failed.
+func (cl *Cleanup) pageDeleted(part ring.Partition, epoch uint64, next []byte, err error) {
 	cl.running--
 	switch {
-	case w.Epoch != cl.env.Place.EpochOf(w.Part):
+	case epoch != cl.env.Place.EpochOf(part):
 		// The owners have changed again. If the partition must still be deleted, list finds it.
-	case w.Result.Err != nil:
-		cl.reports.NoteFailed(w.Part, cl.env.Self) // so that the removal of this node need not wait
-		delete(cl.dropping, w.Part)
-		cl.parts = append(cl.parts, w.Part)
+	case err != nil:
+		cl.reports.NoteFailed(part, cl.env.Self) // so that the removal of this node need not wait
+		delete(cl.dropping, part)
+		cl.parts = append(cl.parts, part)
 		cl.next = cl.env.Now.Since + leaveRetry
 		return
-	case w.Result.More:
-		cl.deletePage(w.Part, w.After)
+	case next != nil:
+		cl.deletePage(part, next)
 		return
 	default:
-		cl.reports.NoteDropped(w.Part)
+		cl.reports.NoteDropped(part)
 	}
 	cl.next = min(cl.next, cl.env.Now.Since)
 }

@@ -97,7 +97,8 @@ func TestReturningOwnerRaisesIncarnation(t *testing.T) {
 	if _, err := e.Put(e.NewOwner, e.Key(1), "again", ring.All, true); err != nil {
 		t.Fatal(err)
 	}
-	late := &replica.Work{Kind: replica.WorkDropPartition, Part: e.Part, Epoch: e.Place.EpochOf(e.Part) - 1}
+	late := replica.DropPartition(e.Part, nil, nil)
+	late.Epoch = e.Place.EpochOf(e.Part) - 1
 	if e.NewOwner.Replica.Do(late); late.Result.Err != replica.ErrStale || !e.NewOwner.Has(e.Key(1)) {
 		t.Errorf("stale work deleted the reacquired partition: %v", late.Result.Err)
 	}

@@ -20,7 +20,7 @@ func TestJoinTakesFewTopologies(t *testing.T) {
 	loadReplicas(t, s, keys, 100)
 	var diskFreeAt time.Duration
 	n.BeforeWork = func(w *replica.Work) (delay time.Duration) {
-		if w.Kind != replica.WorkMergePage || len(w.Entries) == 0 {
+		if w.Job != replica.JobMergePage || len(w.Entries) == 0 {
 			return 0
 		}
 		diskFreeAt = max(diskFreeAt, s.Net.Now()) + timePerPage

@@ -58,9 +58,7 @@ func TestPagesAreNotQueuedIfTheyCannotBeIngested(t *testing.T) {
 			t.Errorf("at a maximum rate of %v, isWorthFilling is %v", rate, !want)
 		}
 	}
-	failed := &replica.Work{Kind: replica.WorkIngest}
-	failed.Result.Err = errors.New("input/output error")
-	st.ingested(failed)
+	st.ingested(nil, errors.New("input/output error"))
 	if q.isWorthFilling(now, limits, 0) || !q.isWorthFilling(now+ingestRetryPause, limits, 0) {
 		t.Errorf("after an error at %v, ingestion resumes at %v", now, q.retryAt)
 	}

@@ -124,7 +124,7 @@ func TestJoinWithLargeValuesStaysWithinMemory(t *testing.T) {
 	// Every page takes a second to store, so that all those that are requested pile up.
 	pages, maximum := 0, 0
 	joiner.BeforeWork = func(w *replica.Work) (delay time.Duration) {
-		if w.Kind != replica.WorkMergePage && w.Kind != replica.WorkTakeRecords || len(w.Entries) == 0 {
+		if w.Job != replica.JobMergePage || len(w.Entries) == 0 {
 			return 0
 		}
 		size := env.EntriesBytes(w.Entries)

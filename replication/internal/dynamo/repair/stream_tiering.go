@@ -5,6 +5,7 @@ import (
 
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
 )
 
 // With tiering, a node keeps cold SSTables in an object store such as S3. The keys and values in
@@ -14,8 +15,8 @@ import (
 
 // flagsRemote reports whether a page should flag its remote objects. A page that omits most of the
 // data that was read does not, because it says nothing about the keys between its entries.
-func (ss *streamSender) flagsRemote(w *replica.Work) bool {
-	return ss.env.Replica.HasRemoteTables() && ss.reports.HasTier(w.From) &&
+func (ss *streamSender) flagsRemote(receiver ring.NodeID, w *replica.Work) bool {
+	return ss.env.Replica.HasRemoteTables() && ss.reports.HasTier(receiver) &&
 		2*env.EntriesBytes(w.Result.Entries) > w.Result.Read
 }
 

@@ -108,7 +108,7 @@ func (gc *TombstoneGC) tick() {
 
 	gc.nextCheck = gc.env.Now.Since + livenessCheckInterval
 	gc.ObserveMembers()
-	gc.counter.tick(gc.env)
+	gc.counter.tick(gc.env, gc.reindex)
 	if gc.round != nil && gc.env.Now.Since >= gc.began+collectTimeout {
 		gc.page = max(gc.page/2, minCollectPage) // an owner may be throttled, or have a slow disk
 		gc.endCollectRound()
@@ -135,20 +135,26 @@ func (gc *TombstoneGC) tick() {
 		gc.walk = gc.next
 		// Store the clock, so that a restart does not reset the grace periods.
 		if gc.counter.hasTombstones() {
-			gc.env.Do(replica.NewUnsyncedWork(clock, env.ForNothing))
+			gc.env.Do(replica.NewJob("save grace clock", clock.Save, nil))
 		}
 	}
 
-	// An agreement is ready for its second check if it was recorded no later than Latest, or than
-	// CacheLatest in a cache. Targets lists the members that cannot take part in a check.
-	w := &replica.Work{Kind: replica.WorkScanTombstones, For: env.ForCollect, Lower: gc.from,
-		Limit: gc.page, Latest: clock.Reading - gc.env.Config.CollectGrace,
-		Caches: caches, CacheLatest: clock.Reading - shortestGrace}
+	scan := &replica.TombstoneScan{From: gc.from, Limit: gc.page, Caches: caches,
+		Latest:      clock.Reading - gc.env.Config.CollectGrace,
+		CacheLatest: clock.Reading - shortestGrace}
 	for _, id := range gc.membersWhere(gc.isUnavailable) {
-		w.Targets = append(w.Targets, id.Number())
+		scan.Unavailable = append(scan.Unavailable, id.Number())
 	}
 	gc.busy = true
-	gc.env.Do(w)
+	gc.env.Do(replica.ScanTombstones(scan, func(due []replica.Entry, err error) {
+		gc.busy = false
+		gc.from = scan.From
+		if err != nil || len(due) == 0 {
+			gc.endCollectRound()
+			return
+		}
+		gc.startCollectRound(due[0].Part, due)
+	}))
 }
 
 // readClock returns the grace clock with its current reading.
@@ -212,64 +218,23 @@ func (gc *TombstoneGC) membersWhere(matches func(ring.NodeID) bool) (ids []ring.
 	return ids
 }
 
-// workDone handles the results of storage work, both for this node's rounds and for those of peers.
-func (gc *TombstoneGC) workDone(w *replica.Work) {
-	switch w.Kind {
-	case replica.WorkScanTombstones:
-		gc.startCollectRound(w)
-
-	case replica.WorkOperation: // the index has been counted; see tombstonegc_report.go
-		gc.counter.done(gc.env.Now.Since, replica.OperationOf(w).(*replica.TombstoneCount))
-		for _, n := range gc.counter.counts {
-			if n.NeedsReindex {
-				gc.reindex(n.Part)
-			}
-		}
-
-	case replica.WorkCheck: // this node's part of a check
-		if w.Result.Err == nil && !w.Result.Durable {
-			return // a tombstone may be confirmed only once it is durable
-		}
-		m := env.Message{Kind: env.MsgCollected, ID: w.ID, Part: w.Part,
-			Ack: env.AckOf(w.Result.Err), Entries: w.Result.Entries, Body: appendGen(w.Result.Gen)}
-		if w.Result.Any { // this node has hints that prevent a purge in the partition
-			m.Flags = env.FlagAny
-		}
-		if w.From == gc.env.Self {
-			gc.collected(gc.env.Self, &m)
-			return
-		}
-		gc.env.Send(w.From, env.ClassBulk, &m)
-
-	case replica.WorkPurgeTombstones:
-		gc.env.Counts.Collected += uint64(len(w.Result.Entries))
-	}
-}
-
 // startCollectRound sends a page of tombstones to the owners. Other members that can hold the keys
 // are first asked only whether they have hints for the partition.
-func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
-	gc.busy = false
-	gc.from = w.Lower
-	if w.Result.Err != nil || len(w.Result.Entries) == 0 {
-		gc.endCollectRound()
-		return
-	}
-
+func (gc *TombstoneGC) startCollectRound(part ring.Partition, due []replica.Entry) {
 	// isSloppy: a key of the page is not linearizable, so any member may be its fallback replica.
-	isSloppy := slices.ContainsFunc(w.Result.Entries, func(e replica.Entry) bool {
+	isSloppy := slices.ContainsFunc(due, func(e replica.Entry) bool {
 		return gc.env.Replica.Policy(e.Key) != version.Linearizable
 	})
-	isOwner := func(id ring.NodeID) bool { return gc.env.Place.Owns(id, w.Part) }
+	isOwner := func(id ring.NodeID) bool { return gc.env.Place.Owns(id, part) }
 	nodes := gc.membersWhere(func(id ring.NodeID) bool { return isSloppy || isOwner(id) })
-	if gc.hasDataOnNonOwners(w.Part) || slices.ContainsFunc(nodes, gc.isUnavailable) {
-		gc.skipPartition(w.Part)
+	if gc.hasDataOnNonOwners(part) || slices.ContainsFunc(nodes, gc.isUnavailable) {
+		gc.skipPartition(part)
 		return
 	}
 
-	r := &collectRound{id: gc.env.NewID(), part: w.Part, entries: w.Result.Entries,
-		epoch: gc.env.Place.EpochOf(w.Part), confirmers: slices.Clone(gc.env.Place.Owners(w.Part)),
-		agreed: make([]int, len(w.Result.Entries)), waiting: make(map[ring.NodeID]bool)}
+	r := &collectRound{id: gc.env.NewID(), part: part, entries: due,
+		epoch: gc.env.Place.EpochOf(part), confirmers: slices.Clone(gc.env.Place.Owners(part)),
+		agreed: make([]int, len(due)), waiting: make(map[ring.NodeID]bool)}
 	gc.round = r
 	gc.began = gc.env.Now.Since
 	delete(gc.lagging, r.part)
@@ -287,8 +252,7 @@ func (gc *TombstoneGC) query(r *collectRound, id ring.NodeID) {
 		entries = r.entries
 	}
 	if id == gc.env.Self {
-		gc.env.Do(&replica.Work{Kind: replica.WorkCheck, For: env.ForCollect, From: id, ID: r.id,
-			Part: r.part, Entries: entries})
+		gc.check(id, r.id, r.part, entries)
 		return
 	}
 	gc.env.Send(id, env.ClassBulk, &env.Message{Kind: env.MsgCollect, ID: r.id, Part: r.part,
@@ -300,16 +264,37 @@ func (gc *TombstoneGC) query(r *collectRound, id ring.NodeID) {
 func (gc *TombstoneGC) message(from ring.NodeID, m *env.Message) {
 	switch m.Kind {
 	case env.MsgCollect:
-		gc.env.Do(&replica.Work{Kind: replica.WorkCheck, For: env.ForCollect, From: from, ID: m.ID,
-			Part: m.Part, Entries: cloneKeys(m.Entries)})
+		gc.check(from, m.ID, m.Part, cloneKeys(m.Entries))
 	case env.MsgCollected:
 		gc.collected(from, m)
 	case env.MsgPurge:
 		if gc.env.Place.Owns(gc.env.Self, m.Part) && gc.env.Place.Owners(m.Part)[0] == from {
-			gc.env.Do(&replica.Work{Kind: replica.WorkPurgeTombstones, For: env.ForCollect,
-				Part: m.Part, Entries: cloneKeys(m.Entries), Gen: genOf(m.Body)})
+			gc.purge(m.Part, cloneKeys(m.Entries), genOf(m.Body))
 		}
 	}
+}
+
+// check does this node's part of a round, and responds to the node that runs it.
+func (gc *TombstoneGC) check(from ring.NodeID, round uint64, part ring.Partition,
+	tombstones []replica.Entry) {
+	gc.env.Do(replica.CheckTombstones(part, tombstones, func(c replica.Confirmation, err error) {
+		m := env.Message{Kind: env.MsgCollected, ID: round, Part: part, Ack: env.AckOf(err),
+			Entries: c.Entries, Body: appendGen(c.Gen)}
+		if c.HasHints {
+			m.Flags = env.FlagAny
+		}
+		if from == gc.env.Self {
+			gc.collected(from, &m)
+			return
+		}
+		gc.env.Send(from, env.ClassBulk, &m)
+	}))
+}
+
+func (gc *TombstoneGC) purge(part ring.Partition, tombstones []replica.Entry, gen uint64) {
+	gc.env.Do(replica.PurgeTombstones(part, tombstones, gen, func(purged int) {
+		gc.env.Counts.Collected += uint64(purged)
+	}))
 }
 
 // cloneKeys copies entries and their keys out of a message.
@@ -428,8 +413,7 @@ func (gc *TombstoneGC) applyChecks(r *collectRound) {
 	}
 
 	if len(toRecord) > 0 {
-		gc.env.Do(&replica.Work{Kind: replica.WorkAgreed, For: env.ForCollect, Part: r.part,
-			Entries: toRecord, Latest: gc.readClock().Reading})
+		gc.env.Do(replica.RecordAgreement(r.part, toRecord, gc.readClock().Reading))
 	}
 	if len(toPurge) == 0 {
 		return
@@ -437,8 +421,7 @@ func (gc *TombstoneGC) applyChecks(r *collectRound) {
 
 	for _, id := range owners {
 		if id == gc.env.Self {
-			gc.env.Do(&replica.Work{Kind: replica.WorkPurgeTombstones, For: env.ForCollect,
-				Part: r.part, Entries: toPurge, Gen: r.gen + 1})
+			gc.purge(r.part, toPurge, r.gen+1)
 			continue
 		}
 		gc.env.Send(id, env.ClassBulk, &env.Message{Kind: env.MsgPurge, ID: r.id, Part: r.part,
@@ -454,22 +437,19 @@ func (gc *TombstoneGC) reindex(part ring.Partition) {
 }
 
 // relist makes one attempt to build the index for reindex. A tombstone that is not indexed is never
-// collected, so relisted repeats the attempt until it succeeds.
+// collected, so the attempt is repeated until it succeeds.
 func (gc *TombstoneGC) relist(part ring.Partition) {
-	gc.env.Do(&replica.Work{Kind: replica.WorkRelist, For: env.ForRelist, Part: part})
+	gc.env.Do(replica.ReindexTombstones(part, func(err error) {
+		if err != nil {
+			again := &relistOp{gc: gc, id: gc.env.NewID(), part: part}
+			gc.env.Begin(again.id, again)
+			gc.env.WakeAt(again.id, gc.env.Now.Since+relistPause)
+		}
+	}))
 }
 
 // relistPause is the delay before a failed relist is retried.
 const relistPause = time.Second
-
-// relisted handles the result of relist, and schedules a retry after an error.
-func (gc *TombstoneGC) relisted(w *replica.Work) {
-	if w.Result.Err != nil {
-		again := &relistOp{gc: gc, id: gc.env.NewID(), part: w.Part}
-		gc.env.Begin(again.id, again)
-		gc.env.WakeAt(again.id, gc.env.Now.Since+relistPause)
-	}
-}
 
 // relistOp is the timer of such a retry.
 type relistOp struct {

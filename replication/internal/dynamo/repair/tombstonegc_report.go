@@ -25,17 +25,26 @@ type tombstoneCounter struct {
 	counts      []replica.KeyCount // the last result, for each partition
 }
 
-func (c *tombstoneCounter) tick(e *env.Env) {
-	if e.Now.Since >= c.next {
-		c.next = env.Never
-		c.began = e.Now.Since
-		e.Do(e.Replica.NewTombstoneCount(env.ForCollect))
+// tick counts the index when that is due, and calls reindex for the partitions that need it.
+func (c *tombstoneCounter) tick(e *env.Env, reindex func(ring.Partition)) {
+	if e.Now.Since < c.next {
+		return
 	}
+	c.next = env.Never
+	c.began = e.Now.Since
+	e.Do(replica.CountTombstones(func(counts []replica.KeyCount) {
+		c.done(e.Now.Since, counts)
+		for _, n := range counts {
+			if n.NeedsReindex {
+				reindex(n.Part)
+			}
+		}
+	}))
 }
 
 // done takes the result of a count. One that has failed covers no partition.
-func (c *tombstoneCounter) done(now time.Duration, result *replica.TombstoneCount) {
-	c.counts = result.Counts
+func (c *tombstoneCounter) done(now time.Duration, counts []replica.KeyCount) {
+	c.counts = counts
 	c.next = now + countInterval
 	if c.hasTombstones() {
 		c.next = max(c.next, now+min(countPauseFactor*(now-c.began), maxCountPause))

@@ -334,10 +334,11 @@ func TestTombstoneRequestsWithLongKeysFitAMessage(t *testing.T) {
 		}
 	}
 	owners, _ := s.Owners("{same}")
-	w := &replica.Work{Kind: replica.WorkScanTombstones, Limit: repair.MaxCollectPage}
+	scan := &replica.TombstoneScan{Limit: repair.MaxCollectPage}
+	w := replica.ScanTombstones(scan, nil)
 	owners[0].Replica.Do(w)
-	if n := env.EntriesBytes(w.Result.Entries); n == 0 || n > replica.PageBytes || w.Lower == nil {
-		t.Errorf("a request of %d bytes, continued from %.5x", n, w.Lower)
+	if n := env.EntriesBytes(w.Result.Entries); n == 0 || n > replica.PageBytes || scan.From == nil {
+		t.Errorf("a request of %d bytes, continued from %.5x", n, scan.From)
 	}
 	s.RunFor(2 * time.Minute)
 	for i := range keys {
@@ -391,7 +392,7 @@ func TestTombstonesAreIndexedAfterCrash(t *testing.T) {
 			t.Error(err)
 		}
 		for _, f := range c.Env.Effects {
-			if f.Kind == env.EffectWork && f.Work.Kind == replica.WorkApplyTopology {
+			if f.Kind == env.EffectWork && f.Work.Job == replica.JobApplyTopology {
 				next.Replica.Do(f.Work)
 			}
 		}

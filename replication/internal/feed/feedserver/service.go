@@ -11,7 +11,6 @@ import (
 	"bytes"
 	"time"
 
-	"kvd/lsm"
 	"kvd/replication/internal/feed"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
@@ -43,13 +42,12 @@ func (s *Service) Init(e *env.Env, catchUp env.CatchUp) {
 	s.waits.held = make(map[requestID]*heldWait)
 }
 
-// Routes returns the messages and the Work results that the service handles.
+// Routes returns the messages that the service handles.
 func (s *Service) Routes() env.Routes {
 	return env.Routes{
 		Messages: env.MessageHandlers{
 			env.MsgJournal: s.journalMessage, env.MsgAwait: s.awaitMessage,
 		},
-		Work: env.WorkHandlers{env.ForJournal: s.workDone},
 	}
 }
 
@@ -141,29 +139,12 @@ func (s *Service) decode(m *env.Message) *replica.PageRequest {
 
 const minPageEntries = 16
 
-// job is storage work of the service.
-type job struct {
-	run  func() error
-	done func(err error)
-}
-
-// Run implements replica.Operation.
-func (j *job) Run(replica.Store) error { return j.run() }
-
 // do calls run on a storage worker, where it may block, and then done in the control shard.
 func do(e *env.Env, run func() error, done func(err error)) {
-	e.Do(replica.NewUnsyncedWork(&job{run, done}, env.ForJournal))
+	e.Do(replica.NewJob("access journal", func(replica.Store) error { return run() }, done))
 }
 
 // afterSync calls done in the control shard after the next group commit.
 func afterSync(e *env.Env, done func(err error)) {
-	e.Do(replica.NewOperationWork(&job{func() error { return nil }, done}, env.ForJournal))
-}
-
-// workDone ends a job. Work that is synced is reported twice: when it has been applied, and when it
-// is durable. Only the second report ends the job, unless the first has an error.
-func (s *Service) workDone(w *replica.Work) {
-	if w.Durability == lsm.NoSync || w.Result.Durable || w.Result.Err != nil {
-		replica.OperationOf(w).(*job).done(w.Result.Err)
-	}
+	e.Do(replica.NewSyncedJob("sync journal", func(replica.Store) error { return nil }, done))
 }

@@ -42,7 +42,7 @@
 //     [Env.Send] for peer messages and [Env.Do] for storage work. End each request with one call to
 //     [Env.Respond] or [Env.Reject]. Call Guards.Gate.MayBegin before a write, and
 //     Guards.CatchUp.ReadsCount before you rely on a local read. To store state other than objects,
-//     define a replica.Operation.
+//     submit a replica.Job.
 //  4. If the mode keeps state between requests, update it in OwnersChanged, RulesChanged and Tick.
 //  5. Run the mode in the simulator by listing it in sim.Setup.Modes, as core/modes_test.go does.
 //  6. Import it and add it to the list in core/modes.go, the only existing file that changes.

@@ -139,8 +139,12 @@ func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
 		Message: e.encode(m)})
 }
 
-// Do emits a storage operation. Its result goes to the handler of w.For; see Routes.
+// Do emits a storage operation. Its result goes to the handler of w.For (see Routes), or to the
+// continuation of a job.
 func (e *Env) Do(w *replica.Work) {
+	if w.HasContinuation() {
+		w.For = ForJob
+	}
 	w.WallMillis = e.Now.WallMillis
 	w.Epoch = e.Place.EpochOf(w.Part)
 	w.Shard = e.Shard

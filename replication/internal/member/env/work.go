@@ -4,7 +4,6 @@ import (
 	"sync"
 
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/ring"
 	"kvd/replication/version"
 )
 
@@ -48,40 +47,14 @@ func recycle(w *replica.Work) {
 // The values of Work.For. They select the part of the core that receives the result.
 const (
 	// ForNothing has no receiver, and the store is not synced for it.
-	ForNothing          replica.Purpose = iota
-	ForPut                              // local part of a coordinated write
-	ForGet                              // local part of a coordinated read
-	ForRepair                           // local part of a read repair
-	ForPeerWrite                        // a peer's write
-	ForPeerRead                         // a peer's read
-	ForHandoff                          // hint replay
-	ForSync                             // anti-entropy
-	ForCollect                          // tombstone garbage collection
-	ForScan                             // a page of a client's scan
-	ForIncarnation                      // storing the incarnation
-	ForVote                             // a vote in the topology register
-	ForTopology                         // storing a topology
-	ForRetarget                         // retargeting hints
-	ForRelist                           // rebuilding a tombstone index
-	ForBootstrap                        // storing the bootstrap value
-	ForPull                             // a partition stream
-	ForLeaving                          // deleting a partition that has moved away
-	ForFence                            // storing the recovery fence
-	ForExpiry                           // purging expired values
-	ForBucket                           // counting the keys of a bucket
-	ForPaxos                            // a leader's request to the local acceptor
-	ForAcceptorRecovery                 // the recovery of a Paxos acceptor
-	ForUrgentPull                       // ForPull, but not background work
-	ForCopies                           // Paxos records received through repair
-	ForExplain                          // the local read of kvd explain
-	ForUsers                            // the user policy that the topology names
-	ForStagedUsers                      // a proposed user policy
-	ForJournal                          // the change feed
-	ForFloor                            // surveys and sweeps of floors
+	ForNothing   replica.Purpose = iota
+	ForPut                       // local part of a coordinated write
+	ForGet                       // local part of a coordinated read
+	ForRepair                    // local part of a read repair
+	ForPeerWrite                 // a peer's write
+	ForPeerRead                  // a peer's read
+	ForScan                      // a page of a client's scan
+	ForPaxos                     // a leader's request to the local acceptor
+	ForExplain                   // the local read of kvd explain
+	ForJob                       // the continuation of a replica.Job
 )
-
-// PersistTree persists the Merkle tree of a partition after a stream has ended, and again after any
-// page that finishes merging later.
-func (e *Env) PersistTree(part ring.Partition) {
-	e.Do(&replica.Work{Kind: replica.WorkKeepTree, For: ForPull, Part: part})
-}

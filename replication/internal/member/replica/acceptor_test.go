@@ -39,9 +39,8 @@ func TestLearnedPurgeGenerationSurvivesRestart(t *testing.T) {
 		return w
 	}
 	restart()
-	page := &replica.Work{Kind: replica.WorkReadMissing}
-	replica.StreamOf(page).Gen = 7
-	r.Do(page) // raises it in memory
+	step := replica.StreamStep{Selection: replica.Selection{Gen: 7}, Root: replica.UnknownRoot}
+	r.Do(replica.ReadMissing(0, step, nil, nil, 0, nil)) // raises it in memory
 	first := learn(7, true)
 	learn(7, true) // the first sync has not finished
 	r.MarkResponseDurable(first)

@@ -15,10 +15,10 @@ import (
 // each purge of tombstones raises. An acceptor keeps its generation in its promise
 // (cas.AcceptorState), the Paxos state of the partition. Records arrive in two ways:
 //
-//   - Recovery (WorkTakeRecords). An acceptor that has lost its disk, or is about to become an
+//   - Recovery (receiveRecords). An acceptor that has lost its disk, or is about to become an
 //     owner, does not vote yet. It receives the records of other owners together with their
 //     promises, and then stores that it may vote.
-//   - Repair (WorkTakeCopies). An acceptor that votes receives records that it has missed.
+//   - Repair (RepairRecords). An acceptor that votes receives records that it has missed.
 //
 // An acceptor votes only while the flag Whole of its promise is set. At the start of a recovery,
 // the other owners close a round: they promise it to no proposer, so that no earlier round can
@@ -28,12 +28,6 @@ import (
 //
 // The position of a record (cas.At) is the round in which it was proposed, and its sequence number
 // within that round. Of two records of a key, the one with the higher position is the later.
-
-// RecordTransfer holds the parameters of a transfer of Paxos records between owners.
-type RecordTransfer struct {
-	Promise cas.AcceptorState // the sender's, read before the records
-	Round   uint64            // for WorkStartVoting: the round that the other owners have closed
-}
 
 // promiseInGeneration returns the promise of a partition, after raising its purge generation to at
 // least gen.
@@ -52,27 +46,26 @@ func (a *acceptor) receiveStreamed(page *Work, records []Entry) error {
 	s := page.stream
 	w := *page
 	w.Entries = records
-	w.Copies = &RecordTransfer{Promise: s.Header.Promise}
 
 	switch {
 	case !s.Flags.Has(WithRecords):
 		return nil
 	case !s.Flags.Has(ForRepair):
-		w.Kind = WorkTakeRecords
-		return a.receiveRecords(&w)
+		w.Job = JobRecoverRecords
+		return a.receiveRecords(&w, s.Header.Promise)
 	case len(records) == 0 || !s.Header.Promise.Whole: // only a voting sender has valid records
 		return nil
 	}
 
-	w.Kind = WorkTakeCopies
-	err := a.repairRecords(&w)
-	s.IsIncomplete = s.IsIncomplete || w.Result.Gen > 0
+	w.Job = JobRepairRecords
+	laterGen, err := a.repairRecords(&w, s.Header.Promise.Gen)
+	s.IsIncomplete = s.IsIncomplete || laterGen > 0
 	return err
 }
 
 // receiveRecords applies another owner's records, and its promise, to an acceptor that is
 // recovering or is about to become an owner.
-func (a *acceptor) receiveRecords(w *Work) error {
+func (a *acceptor) receiveRecords(w *Work, theirs cas.AcceptorState) error {
 	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		state := &a.parts[w.Part]
 		if a.objects.isStale(w) {
@@ -103,21 +96,32 @@ func (a *acceptor) receiveRecords(w *Work) error {
 		}
 
 		promise := state.promise
-		promise.MergeFrom(w.Copies.Promise, last)
+		promise.MergeFrom(theirs, last)
 		a.putPromise(b, w.Part, &promise)
 		return a.apply(w, b, changes, promise)
 	})
 }
 
-// repairRecords applies records received through repair. A sender whose purge generation is behind
-// may have records that were deleted and purged here. It takes three steps to resolve that:
+// RepairRecords returns the job that applies records received through repair, from a sender with
+// the purge generation gen. A sender that is behind may have records that were deleted and purged
+// here. It takes three steps to resolve that:
 //
-//  1. The receiver rejects such records, and sets Result.Gen to its own generation.
+//  1. The receiver rejects such records, and passes its own generation to done as laterGen.
 //  2. The sender gets that generation as a transfer without records, and adopts it. That is the
-//     case of this function in which entries is empty.
+//     case in which entries is empty.
 //  3. The sender sends its records again, with the new generation.
-func (a *acceptor) repairRecords(w *Work) error {
-	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+func RepairRecords(part ring.Partition, entries []Entry, gen uint64,
+	done func(laterGen uint64, err error)) *Work {
+	var laterGen uint64
+	run := func(r *Replica, w *Work) (err error) {
+		laterGen, err = r.acceptor.repairRecords(w, gen)
+		return err
+	}
+	return newJob(JobRepairRecords, run, func(err error) { done(laterGen, err) }).on(part, entries)
+}
+
+func (a *acceptor) repairRecords(w *Work, gen uint64) (laterGen uint64, err error) {
+	err = a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		state := &a.parts[w.Part]
 		if a.objects.isStale(w) {
 			return ErrStale
@@ -128,17 +132,17 @@ func (a *acceptor) repairRecords(w *Work) error {
 			return nil
 		}
 		if len(entries) == 0 {
-			promise.Gen = max(promise.Gen, w.Copies.Promise.Gen)
+			promise.Gen = max(promise.Gen, gen)
 			state.set(promise)
 			return nil
 		}
 
 		// promise.Copy decides whether a record replaces the local one, and updates promise if so.
 		changes, err := a.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
-			return promise.Copy(rec, w.Copies.Promise.Gen, have)
+			return promise.Copy(rec, gen, have)
 		})
-		if len(changes) < len(entries) && w.Copies.Promise.Gen < promise.Gen {
-			w.Result.Gen = promise.Gen
+		if len(changes) < len(entries) && gen < promise.Gen {
+			laterGen = promise.Gen
 		}
 		if err != nil || len(changes) == 0 {
 			return err
@@ -146,6 +150,7 @@ func (a *acceptor) repairRecords(w *Work) error {
 		a.putPromise(b, w.Part, &promise)
 		return a.apply(w, b, changes, promise)
 	})
+	return laterGen, err
 }
 
 // mergeRecords adds received records to b. The callback decides for each whether it replaces the
@@ -170,7 +175,7 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 		// A record below a floor counts as deleted (see floor.go), so repair skips it. A new owner
 		// stores it nevertheless. Watchers of the change feed learn of the deletion only when a
 		// sweep removes the record, and the sender may drop the partition without such a sweep.
-		if w.Kind == WorkTakeCopies && a.objects.floorsOf(w.Part).Covers(e.Key, uint64(rec.At)) {
+		if w.Job == JobRepairRecords && a.objects.floorsOf(w.Part).Covers(e.Key, uint64(rec.At)) {
 			continue
 		}
 
@@ -183,7 +188,7 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 		// is reserved for the commit record (legacyobject.go). It normally blocks that record. A
 		// recovering acceptor overwrites it, because its disk may have been restored from before
 		// that object was deleted.
-		isObsolete := w.Kind == WorkTakeRecords && IsLegacy(e.Key, old)
+		isObsolete := w.Job == JobRecoverRecords && IsLegacy(e.Key, old)
 		have, err := RecordOf(old, e.Key)
 		if err != nil && !isObsolete {
 			return nil, err
@@ -207,9 +212,14 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 	return changes, nil
 }
 
-// dropRecords deletes all Paxos records of a partition before its acceptor recovers. Records from a
-// restored disk or from an unfinished recovery may have been deleted and purged on the other
-// owners.
+// DropRecords returns the job that deletes all Paxos records of a partition before its acceptor
+// recovers. Records from a restored disk or from an unfinished recovery may have been deleted and
+// purged on the other owners.
+func DropRecords(part ring.Partition, done func(error)) *Work {
+	run := func(r *Replica, w *Work) error { return r.acceptor.dropRecords(w) }
+	return newJob(JobDropRecords, run, done).on(part, nil)
+}
+
 func (a *acceptor) dropRecords(w *Work) error {
 	for {
 		it := a.objects.records(w.Part, w.Lower, nil)
@@ -257,47 +267,52 @@ func (a *acceptor) dropEntries(w *Work) error {
 	})
 }
 
-// completeRecovery stores that the acceptor may vote again. It has received everything that the
-// other owners had when they closed w.Copies.Round.
-func (a *acceptor) completeRecovery(w *Work) error {
+// CompleteRecovery returns the synced job that stores that the acceptor may vote again. It has
+// received everything that the other owners had when they closed the round.
+func CompleteRecovery(part ring.Partition, round uint64, done func(error)) *Work {
+	run := func(r *Replica, w *Work) error { return r.acceptor.completeRecovery(w, round) }
+	return newJob(JobCompleteRecovery, run, done).on(part, nil).synced()
+}
+
+func (a *acceptor) completeRecovery(w *Work, round uint64) error {
 	p := a.objects.lock(w.Part)
 	defer p.mu.Unlock()
 	if a.objects.isStale(w) {
 		return ErrStale
 	}
 	promise := a.parts[w.Part].promise
-	promise.Complete(w.Copies.Round)
+	promise.Complete(round)
 	var b lsm.Batch
 	a.putPromise(&b, w.Part, &promise)
 	return applyMetadata(a.objects.store, &b) // EnableVoting follows once this is durable
 }
 
-// EnableVoting lets the acceptor vote, after w, a WorkStartVoting, has become durable. In two cases
+// EnableVoting lets the acceptor vote, after CompleteRecovery has become durable. In two cases
 // it does nothing and returns false:
 //
 //   - The partition is locked. The holder of the lock may be waiting for the disk, and the caller
 //     must not block.
-//   - A later write of the promise has overwritten the flag that w has stored. The acceptor would
-//     then lose its right to vote at the next restart.
-func (r *Replica) EnableVoting(w *Work) bool {
-	p := &r.objects.parts[w.Part]
+//   - A later write of the promise has overwritten the stored flag. The acceptor would then
+//     lose its right to vote at the next restart.
+func (r *Replica) EnableVoting(part ring.Partition, round uint64) bool {
+	p := &r.objects.parts[part]
 	if !p.mu.TryLock() {
 		return false
 	}
 	defer p.mu.Unlock()
-	s := &r.acceptor.parts[w.Part]
+	s := &r.acceptor.parts[part]
 	if !s.isStoredWhole {
 		return false
 	}
 	promise := s.promise
-	promise.Complete(w.Copies.Round)
+	promise.Complete(round)
 	s.set(promise)
 	return true
 }
 
 // startVoting enables voting in partitions that were newly assigned to this node, when the topology
 // is stored. The node has never voted with their current owners, so it has no lost votes to make up
-// for: it needs neither a closed round nor the WorkStartVoting that ends a recovery. See
+// for: it needs neither a closed round nor the CompleteRecovery that ends a recovery. See
 // GainedPartitions in package linear.
 func (a *acceptor) startVoting(parts []ring.Partition) error {
 	for _, part := range parts {

@@ -26,7 +26,7 @@ func newRestartingNode(t *testing.T) *restartingNode {
 	n := &restartingNode{t: t, disk: &simdisk.Disk{Number: 1}, place: place, part: ring.PartitionOf([]byte("k"))}
 	n.check(err)
 	n.start()
-	n.do(&replica.Work{Kind: replica.WorkIncarnation, Number: n.Incarnation()})
+	n.do(replica.ConfirmIncarnation(n.Incarnation(), nil))
 	return n
 }
 
@@ -56,7 +56,7 @@ func (n *restartingNode) start() {
 	n.check(err)
 	n.RestoreTrees(&start)
 	n.RestoreActors(&start, n.disk.Number)
-	n.do(&replica.Work{Kind: replica.WorkBuild, Entries: []replica.Entry{{Part: n.part}}})
+	n.do(replica.BuildTrees([]ring.Partition{n.part}, nil))
 }
 
 func (n *restartingNode) stop() { n.check(n.RecordShutdown(n.disk.Number)) }
@@ -106,12 +106,13 @@ func TestActorEndsIfItsWritesMayBeLost(t *testing.T) {
 		"corruption":  func(n *restartingNode) { n.check(n.SetTreesTrusted(false)); n.stop() },
 		"late write":  func(n *restartingNode) { n.stop(); n.write() },
 		"peers know a later incarnation": func(n *restartingNode) {
-			n.do(&replica.Work{Kind: replica.WorkIncarnation, Number: n.Incarnation() + 5})
+			n.do(replica.ConfirmIncarnation(n.Incarnation()+5, nil))
 			n.stop()
 		},
 		"handoff": func(n *restartingNode) {
 			older := n.write()
-			n.do(&replica.Work{Kind: replica.WorkHintDone, Target: n.owner(), Digest: n.write().Digest()})
+			delivered := []replica.Entry{{Part: n.part, Key: []byte("k"), Digest: n.write().Digest()}}
+			n.do(replica.DeleteHints(replica.ObjectHints, n.owner(), delivered, nil))
 			n.do(&replica.Work{Kind: replica.WorkMerge, Object: older, Targets: []uint32{n.owner()}})
 			n.stop()
 		},

@@ -37,21 +37,32 @@ var ErrBucketClosed = fmt.Errorf(
 	"%w: the rule of the key's bucket is being changed; try again shortly",
 	wire.ErrOverloaded)
 
-// countBucket counts the objects in the bucket w.Key, up to wire.MaxHoldingCount. A change of the
-// bucket's rule uses it to check that the bucket is empty.
-func (st *objectStore) countBucket(w *Work) error {
+// CountKeys returns the job that counts the objects in a bucket, up to wire.MaxHoldingCount. A
+// change of the bucket's rule uses it to check that the bucket is empty. An error becomes
+// Holding.Fault.
+func CountKeys(bucket string, done func(wire.Holding)) *Work {
+	var h wire.Holding
+	run := func(r *Replica, _ *Work) error { return r.objects.countBucket(bucket, &h) }
+	return newJob(JobCountKeys, run, func(err error) {
+		if err != nil {
+			h.Fault = err.Error()
+		}
+		done(h)
+	})
+}
+
+// countBucket counts live keys, tombstones (Deletions), and objects of other owners (Others).
+func (st *objectStore) countBucket(bucket string, h *wire.Holding) error {
 	st.waitForWriters() // they may have begun before the bucket was closed
-	// The Holding counts live keys, tombstones (Deletions), and objects of other owners (Others).
-	h := &w.Result.Holding
 	for part := range ring.Partition(ring.Partitions) {
 		// The commit record is read first, because its writes move from there to their keys.
-		committed, err := st.committedKeys(string(w.Key), part)
+		committed, err := st.committedKeys(bucket, part)
 		if err != nil {
 			return err
 		}
 
 		before := *h
-		err = st.eachInBucket(string(w.Key), part,
+		err = st.eachInBucket(bucket, part,
 			func(key, object []byte) (more bool, err error) {
 				switch o, _, err := decodeStored(object, nil, part, key); {
 				case err != nil:

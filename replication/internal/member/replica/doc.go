@@ -3,8 +3,9 @@
 //
 // The member's event loop, which is also called the core, must not block. It therefore describes
 // each storage operation as a [Work]. A worker goroutine executes it with [Replica.Do], syncs the
-// [Store] if Do asks for that, and returns the Work to the event loop. This package sends no
-// messages, and takes the time from its callers, except to limit a wait or a long read.
+// [Store] if Do asks for that, and returns the Work to the event loop. Work outside the request
+// path is a [Job]. This package sends no messages, and takes the time from its callers, except to
+// limit a wait or a long read.
 //
 // A [Replica] consists of components that each own their state:
 //

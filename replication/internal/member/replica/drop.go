@@ -11,7 +11,7 @@ import (
 
 // After a partition has moved to other nodes, its previous owner deletes it. Usually a few range
 // tombstones suffice. An object with a pending hint must stay until it has been delivered, however,
-// so a partition with hints is deleted key by key, one page for each WorkDropPartition.
+// so a partition with hints is deleted key by key, one page for each DropPartition.
 //
 // A dot is the unique ID that a node assigns to a write; see package version. Once an object is
 // deleted, this node no longer knows which dots it has assigned to it, and could reuse one. Both
@@ -22,10 +22,24 @@ import (
 // which this node has deleted the partition; see droppedPrefix.
 
 const (
-	// maxDroppedKeys and maxDroppedReadBytes limit the data that one WorkDropPartition reads.
+	// maxDroppedKeys and maxDroppedReadBytes limit the data that one DropPartition reads.
 	maxDroppedKeys      = 1024
 	maxDroppedReadBytes = 8 << 20
 )
+
+// DropPartition returns the synced job that deletes a page of a partition that has moved away. The
+// page starts at from, which is nil for the first. next is nil after the last.
+func DropPartition(part ring.Partition, from []byte, done func(next []byte, err error)) *Work {
+	w := newJob(JobDropPartition, func(r *Replica, w *Work) error {
+		if err := r.dropPartitionPage(w); err != nil {
+			return err
+		}
+		return r.objects.dropFloors(part)
+	}, nil)
+	w.Lower = from
+	w.done = func(err error) { done(w.After, err) }
+	return w.on(part, nil).synced()
+}
 
 // dropPartitionPage deletes a page of a partition that has moved away, except for objects with
 // pending hints. w.Lower is the storage key at which the page starts, and w.After is set to the
@@ -143,7 +157,6 @@ func (r *Replica) listKeysToDrop(w *Work) error {
 			read += len(it.Value())
 			if len(w.Entries) == maxDroppedKeys || read > maxDroppedReadBytes {
 				w.After = key
-				w.Result.More = true
 				return it.Close()
 			}
 			w.Entries = append(w.Entries, Entry{Key: key})

@@ -179,9 +179,28 @@ func (c *ExpiryCursor) Prefetch(store Store, name []byte) bool {
 	return isLocal
 }
 
-// purgeExpired purges the expired values of up to w.Limit index entries.
-func (st *objectStore) purgeExpired(w *Work) error {
-	entries, err := w.Due.NextEntries(st.store, w.Limit, w.yield)
+// PurgeExpired returns the job that purges the expired values of the next limit entries of due.
+// done receives the number of purged objects, and the linearizable keys that have expired, which
+// their leader must delete.
+func PurgeExpired(due *ExpiryCursor, limit int,
+	done func(purged int, linearizable []Entry, err error)) *Work {
+	step := &expiryStep{due: due}
+	run := func(r *Replica, w *Work) error { return r.objects.purgeExpired(w, step, limit) }
+	w := newJob(JobPurgeExpired, run, nil)
+	w.IsOverdue = due.IsOverdue()
+	w.done = func(err error) { done(len(w.Result.Entries), step.linearizable, err) }
+	return w
+}
+
+// expiryStep is the state of one PurgeExpired.
+type expiryStep struct {
+	due          *ExpiryCursor
+	linearizable []Entry
+}
+
+// purgeExpired lists the objects that it purges in w.Result.Entries.
+func (st *objectStore) purgeExpired(w *Work, step *expiryStep, limit int) error {
+	entries, err := step.due.NextEntries(st.store, limit, w.yield)
 	for err == nil && len(entries) > 0 {
 		// Take the entries that share a minute and a partition, and thus a lock.
 		n := 1
@@ -196,12 +215,12 @@ func (st *objectStore) purgeExpired(w *Work) error {
 			part := DecodePartition(head[ExpiryHeadBytes-2:])
 			chunk = slices.DeleteFunc(chunk, func(e []byte) bool {
 				w.yield()
-				return !w.Due.Prefetch(st.store, DataKey(part, e[ExpiryHeadBytes:]))
+				return !step.due.Prefetch(st.store, DataKey(part, e[ExpiryHeadBytes:]))
 			})
 		}
 
 		for ; err == nil && len(chunk) > 0; w.yield() {
-			chunk, err = st.purgeExpiredChunk(w, chunk)
+			chunk, err = st.purgeExpiredChunk(w, step, chunk)
 		}
 	}
 
@@ -211,7 +230,8 @@ func (st *objectStore) purgeExpired(w *Work) error {
 // purgeExpiredChunk purges the expired values of index entries that share a minute and a partition.
 // This changes neither the digests of the objects nor the Merkle tree. It stops after
 // maxStepBytes, and returns the remaining entries.
-func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, error) {
+func (st *objectStore) purgeExpiredChunk(w *Work, step *expiryStep, entries [][]byte) (
+	[][]byte, error) {
 	head := entries[0][:ExpiryHeadBytes]
 	minute := binary.BigEndian.Uint32(head[1:])
 	part := DecodePartition(head[ExpiryHeadBytes-2:])
@@ -237,7 +257,7 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, e
 		// A Paxos record may change only by consensus, so it is reported instead of purged. A
 		// legacy object is an ordinary value under a key that is now reserved; see legacyobject.go.
 		if isIndexed && st.isPaxos(e.Key) && !IsLegacy(e.Key, old) {
-			w.Result.Ended = append(w.Result.Ended, e) // the partition leader deletes it
+			step.linearizable = append(step.linearizable, e) // the partition leader deletes it
 			continue
 		}
 		if !isIndexed { // the key was overwritten or deleted
@@ -246,7 +266,7 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, e
 		}
 
 		// Emptied removes the bytes of the expired values, and keeps their dots.
-		next := old.Emptied(w.Due.Until)
+		next := old.Emptied(step.due.Until)
 		object = next.AppendTo(object[:0])
 		b.Put(name, object)
 		st.updateIndexes(&b, part, e.Key, &old, &next)

@@ -52,9 +52,8 @@ func BenchmarkEmpty(b *testing.B) {
 	}
 	afterLoading(b, db)
 	emptied := 0
-	for w := (&replica.Work{Kind: replica.WorkPurgeExpired,
-		Due:   replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
-		Limit: repair.MaxSweepEntries}); !w.Due.IsDone(); {
+	due := replica.NewExpiryCursor(time.Hour.Milliseconds(), false)
+	for w := replica.PurgeExpired(due, repair.MaxSweepEntries, nil); !due.IsDone(); {
 		if r.Do(w); w.Result.Err != nil {
 			b.Fatal(w.Result.Err)
 		}

@@ -58,13 +58,12 @@ func expireOnDisk(t *testing.T, valueBytes int, isBusy bool) {
 	}
 	time.Sleep(time.Second)
 	before := bytes()
-	for w := (&replica.Work{Kind: replica.WorkPurgeExpired,
-		Due:   replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
-		Limit: repair.MaxSweepEntries}); ; {
+	due := replica.NewExpiryCursor(time.Hour.Milliseconds(), false)
+	for w := replica.PurgeExpired(due, repair.MaxSweepEntries, nil); ; {
 		if r.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}
-		if w.Due.IsDone() {
+		if due.IsDone() {
 			break
 		}
 	}

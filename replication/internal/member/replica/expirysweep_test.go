@@ -70,10 +70,9 @@ func TestExpirySweepReadsOnlyExpiredValues(t *testing.T) {
 	}
 	write(live, 0) // overwrites one of the expired values
 	store.reads, store.walks = 0, 0
-	w := &replica.Work{Kind: replica.WorkPurgeExpired,
-		Due:   replica.NewExpiryCursor(fixture.WallMillis+2*replica.MinuteMillis, false),
-		Limit: 8}
-	for emptied := 0; !w.Due.IsDone() || emptied != expired-1; emptied += len(w.Result.Entries) {
+	due := replica.NewExpiryCursor(fixture.WallMillis+2*replica.MinuteMillis, false)
+	w := replica.PurgeExpired(due, 8, nil)
+	for emptied := 0; !due.IsDone() || emptied != expired-1; emptied += len(w.Result.Entries) {
 		if r.Do(w); w.Result.Err != nil || len(w.Result.Entries) == 0 {
 			t.Fatalf("%d purged, %v", emptied, w.Result.Err)
 		}
@@ -85,8 +84,8 @@ func TestExpirySweepReadsOnlyExpiredValues(t *testing.T) {
 		t.Errorf("the index was read in %d parts", store.walks)
 	}
 	store.reads = 0
-	if r.Do(&replica.Work{Kind: replica.WorkPurgeExpired, Limit: repair.MaxSweepEntries,
-		Due: replica.NewExpiryCursor(fixture.WallMillis+2*replica.MinuteMillis, false)}); store.reads > 1 {
+	due = replica.NewExpiryCursor(fixture.WallMillis+2*replica.MinuteMillis, false)
+	if r.Do(replica.PurgeExpired(due, repair.MaxSweepEntries, nil)); store.reads > 1 {
 		t.Errorf("%d reads when nothing has expired", store.reads)
 	}
 }
@@ -128,10 +127,10 @@ func TestExpirySweepPurgesUpToCorruption(t *testing.T) {
 	}
 	emptied := 0
 	due := replica.NewExpiryCursor(fixture.WallMillis, false)
-	for w := (&replica.Work{Kind: replica.WorkPurgeExpired, Due: due, Limit: 8}); w.Result.Err == nil; {
+	for w := replica.PurgeExpired(due, 8, nil); w.Result.Err == nil; {
 		r.Do(w)
 		emptied += len(w.Result.Entries)
-		if err = w.Result.Err; w.Due.IsDone() {
+		if err = w.Result.Err; due.IsDone() {
 			break
 		}
 	}
@@ -178,7 +177,7 @@ func TestExpirySweepTriesUnresponsiveObjectStoreOnce(t *testing.T) {
 	store.here = []byte("k07")
 	emptied := 0
 	due := replica.NewExpiryCursor(fixture.WallMillis, false)
-	for w := (&replica.Work{Kind: replica.WorkPurgeExpired, Due: due, Limit: 8}); !w.Due.IsDone(); {
+	for w := replica.PurgeExpired(due, 8, nil); !due.IsDone(); {
 		if r.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}

@@ -18,7 +18,7 @@ import (
 // proposals (cas.At), together with a key prefix. It covers the records with that prefix up to that
 // position, which then count as deleted; see floor.go and package floor.
 //
-// Before the leader raises a floor, a Survey lists the values that the floor would cover, so that
+// Before the leader raises a floor, a survey lists the values that the floor would cover, so that
 // the leader can propose those that must survive again, above the floor. Once a floor is chosen, a
 // Sweep on each replica deletes the records below it.
 
@@ -88,32 +88,24 @@ func (st *objectStore) visitRecords(part ring.Partition, prefix string, from []b
 	return next, it.Close()
 }
 
-// Survey is the Operation that executes a floor.Survey.
-type Survey struct {
-	*floor.Survey
-	Replica *Replica
-	Part    ring.Partition
-}
-
-// Run implements Operation.
-func (s *Survey) Run(Store) (err error) {
-	objects := &s.Replica.objects
-	s.IsShortOfSpace = objects.checkSpaceForRepair() != nil
-	add := func(r floor.Record) bool { return s.Add(r, s.Replica.isRecent) }
-	for from := s.From; ; {
-		from, err = objects.visitRecords(s.Part, s.Prefix, from, add)
-		if from == nil || err != nil {
-			return err
+// SurveyRecords returns the job that executes s.
+func SurveyRecords(part ring.Partition, s *floor.Survey, done func(error)) *Work {
+	return newJob(JobSurveyRecords, func(r *Replica, _ *Work) (err error) {
+		s.IsShortOfSpace = r.objects.checkSpaceForRepair() != nil
+		add := func(record floor.Record) bool { return s.Add(record, r.isRecent) }
+		for from := s.From; ; {
+			from, err = r.objects.visitRecords(part, s.Prefix, from, add)
+			if from == nil || err != nil {
+				return err
+			}
 		}
-	}
+	}, done).on(part, nil)
 }
 
-// Sweep is the Operation that deletes the records below the floors of a partition. Each run deletes
-// one page.
+// Sweep deletes the records below the floors of a partition, one page in each job.
 type Sweep struct {
 	replica *Replica
 	part    ring.Partition
-	work    *Work
 	state   *floorState // as of the beginning of the sweep
 	left    uint64      // the floors still to sweep: bit i stands for state.Floors[i]
 	from    []byte      // the start of the next page under the first of those floors
@@ -131,30 +123,29 @@ func BeginSweep(r *Replica, part ring.Partition) *Sweep {
 // End must be called when the sweep is complete or has failed.
 func (s *Sweep) End() { s.replica.objects.parts[s.part].isSweeping.Store(false) }
 
-// NextWork returns the Work for the next page, or nil after the last.
-func (s *Sweep) NextWork(purpose Purpose) *Work {
-	if s.left == 0 {
-		return nil
-	}
-	s.work = NewUnsyncedWork(s, purpose)
-	s.work.Part = s.part
-	return s.work
+// IsDone reports whether the last page has been deleted.
+func (s *Sweep) IsDone() bool { return s.left == 0 }
+
+// NextPage returns the job that deletes the next page.
+func (s *Sweep) NextPage(done func(error)) *Work {
+	run := func(_ *Replica, w *Work) error { return s.deletePage(w) }
+	return newJob(JobSweepRecords, run, done).on(s.part, nil)
 }
 
-// Run implements Operation.
-func (s *Sweep) Run(Store) (err error) {
+func (s *Sweep) deletePage(w *Work) (err error) {
 	objects := &s.replica.objects
 	index := bits.TrailingZeros64(s.left)
 	var keys Arena
 	list := func(r floor.Record) bool {
 		if s.state.Covers(r.Key, r.At) {
-			s.work.Entries = append(s.work.Entries, Entry{Key: keys.Copy(r.Key)})
+			w.Entries = append(w.Entries, Entry{Key: keys.Copy(r.Key)})
 		}
 		return true
 	}
 
 	s.from, err = objects.visitRecords(s.part, s.state.Floors[index].Prefix, s.from, list)
-	err = errors.Join(err, objects.inLockedChunks(s.work, s.deleteCovered))
+	deleteChunk := func(chunk []Entry, b *lsm.Batch) error { return s.deleteCovered(w, chunk, b) }
+	err = errors.Join(err, objects.inLockedChunks(w, deleteChunk))
 	if err != nil || s.from != nil {
 		return err
 	}
@@ -170,7 +161,7 @@ func (s *Sweep) Run(Store) (err error) {
 // deleteCovered deletes the listed keys that are still below a floor. A key that has been written
 // since it was listed is kept. It also deletes the hints of the deleted keys, which would otherwise
 // fill the disk while a member is down.
-func (s *Sweep) deleteCovered(entries []Entry, b *lsm.Batch) error {
+func (s *Sweep) deleteCovered(w *Work, entries []Entry, b *lsm.Batch) error {
 	r := s.replica
 	floors := r.objects.floorsOf(s.part)
 	targets := r.recordHints.counts.Targets()
@@ -205,7 +196,7 @@ func (s *Sweep) deleteCovered(entries []Entry, b *lsm.Batch) error {
 		return nil
 	}
 
-	err := r.acceptor.apply(s.work, b, changes, r.acceptor.parts[s.part].promise)
+	err := r.acceptor.apply(w, b, changes, r.acceptor.parts[s.part].promise)
 	if IsVisible(err) {
 		r.recordHints.counts.Add(hinted, -1)
 	}

@@ -183,18 +183,27 @@ func (hs *hintStore) currentTargets(w *Work) (all []uint32) {
 // hintPageBytes limits the objects of a page of hints, which takes one round trip.
 const hintPageBytes = 1 << 20
 
-// page reads a page of the hints for w.Target, with their current objects.
-func (hs *hintStore) page(w *Work) error {
-	prefix := binary.BigEndian.AppendUint32([]byte{byte(hs.kind)}, w.Target)
+// ReadHints returns the job that reads up to limit hints for a target, with their current objects.
+// after is the storage key of the hint that precedes them, or nil.
+func ReadHints(kind HintKind, target uint32, after []byte, limit int,
+	done func(hints []Entry, hasMore bool, err error)) *Work {
+	run := func(r *Replica, w *Work) error { return r.hintsOf(kind).page(w, target, after, limit) }
+	w := newJob(JobReadHints, run, nil)
+	w.done = func(err error) { done(w.Result.Entries, w.Result.More, err) }
+	return w
+}
+
+func (hs *hintStore) page(w *Work, target uint32, after []byte, limit int) error {
+	prefix := binary.BigEndian.AppendUint32([]byte{byte(hs.kind)}, target)
 	lower := prefix
-	if w.After != nil {
-		lower = append(append([]byte(nil), w.After...), 0)
+	if after != nil {
+		lower = append(append([]byte(nil), after...), 0)
 	}
 
 	it := hs.objects.store.Iter(lower, PrefixEnd(prefix))
 	size := 0
 	for ; it.Next(); w.yield() {
-		if len(w.Result.Entries) >= w.Limit || size > hintPageBytes {
+		if len(w.Result.Entries) >= limit || size > hintPageBytes {
 			w.Result.More = true
 			break
 		}
@@ -217,40 +226,41 @@ func (hs *hintStore) page(w *Work) error {
 	return it.Close()
 }
 
-// removeAllDelivered calls removeDelivered for w.Entries, or for w.Key if there are none.
-func (hs *hintStore) removeAllDelivered(w *Work) (err error) {
-	if len(w.Entries) == 0 {
-		return hs.removeDelivered(w)
-	}
-	for _, e := range w.Entries {
-		w.Part = e.Part
-		w.Key = e.Key
-		w.Digest = e.Digest
-		err = cmp.Or(err, hs.removeDelivered(w))
-		w.yield()
-	}
-	return err
+// DeleteHints returns the job that deletes the hints that have been delivered to a target. Each
+// entry has the digest of the object that was sent. The job continues after an error, and done
+// learns whether it has deleted any hint.
+func DeleteHints(kind HintKind, target uint32, delivered []Entry,
+	done func(hasDeleted bool)) *Work {
+	w := newJob(JobDeleteHints, func(r *Replica, w *Work) (err error) {
+		for _, e := range delivered {
+			err = cmp.Or(err, r.hintsOf(kind).removeDelivered(w, target, e))
+			w.yield()
+		}
+		return err
+	}, nil)
+	w.done = func(error) { done(w.Result.Changed) }
+	return w
 }
 
 // removeDelivered deletes a delivered hint, unless the object has changed since it was sent. A
 // fallback replica deletes the object together with its last hint.
-func (hs *hintStore) removeDelivered(w *Work) error {
-	if err := hs.objects.prefetchRemote(w.Part, w.Key); err != nil {
+func (hs *hintStore) removeDelivered(w *Work, target uint32, e Entry) error {
+	if err := hs.objects.prefetchRemote(e.Part, e.Key); err != nil {
 		return err
 	}
 
-	p := hs.objects.lock(w.Part)
+	p := hs.objects.lock(e.Part)
 	defer p.mu.Unlock()
 
-	o, _, err := hs.objects.read(w.Part, w.Key)
+	o, _, err := hs.objects.read(e.Part, e.Key)
 	if err != nil {
 		return err
 	}
-	if o.Digest() != w.Digest { // the target lacks the latest write, so the hint is still needed
+	if o.Digest() != e.Digest { // the target lacks the latest write, so the hint is still needed
 		return nil
 	}
 
-	hint := hs.kind.Key(w.Target, w.Part, w.Key)
+	hint := hs.kind.Key(target, e.Part, e.Key)
 	if exists, err := HasKey(hs.objects.store, hint); !exists {
 		return err
 	}
@@ -262,23 +272,23 @@ func (hs *hintStore) removeDelivered(w *Work) error {
 	// forgets the dots (the IDs of writes) that it has assigned to the key. handedOffIn records the
 	// incarnation in which that has happened, so that writer.update begins a new one before it
 	// assigns another dot.
-	if hs.kind == ObjectHints && !hs.objects.retains(w.Part) {
-		more, err := hs.hasOtherTarget(w.Part, w.Key, w.Target)
+	if hs.kind == ObjectHints && !hs.objects.retains(e.Part) {
+		more, err := hs.hasOtherTarget(e.Part, e.Key, target)
 		if err != nil {
 			return err
 		}
 		if !more {
-			b.Delete(AppendDataKey(nil, w.Part, w.Key))
+			b.Delete(AppendDataKey(nil, e.Part, e.Key))
 			p.handedOffIn = hs.incarnation.current.Load()
-			dropped = []change{{key: w.Key, old: o}} // for the Merkle tree, if the node has one
-			hs.trees.stage(&b, w.Part, dropped)
+			dropped = []change{{key: e.Key, old: o}} // for the Merkle tree, if the node has one
+			hs.trees.stage(&b, e.Part, dropped)
 		}
 	}
 
 	err = applyMetadata(hs.objects.store, &b)
 	if IsVisible(err) { // the batch was applied, even if there is an error
-		hs.trees.commit(w.Part, dropped, w.WallMillis)
-		hs.counts.Add([]uint32{w.Target}, -1)
+		hs.trees.commit(e.Part, dropped, w.WallMillis)
+		hs.counts.Add([]uint32{target}, -1)
 		w.Result.Changed = true
 	}
 	return err

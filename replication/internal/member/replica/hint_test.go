@@ -67,8 +67,8 @@ func TestHintInDoubtIsCounted(t *testing.T) {
 	if err := writeAsFallback(owner); err != nil { // the sender repeats it
 		t.Fatal(err)
 	}
-	done := &replica.Work{Kind: replica.WorkHintDone, Part: part, Key: key, Target: other.Number(),
-		Digest: o.Digest()}
+	delivered := []replica.Entry{{Part: part, Key: key, Digest: o.Digest()}}
+	done := replica.DeleteHints(replica.ObjectHints, other.Number(), delivered, nil)
 	if r.Do(done); done.Result.Err != nil {
 		t.Fatal(done.Result.Err)
 	}
@@ -76,8 +76,7 @@ func TestHintInDoubtIsCounted(t *testing.T) {
 	if err != nil || len(got.Clock) == 0 || r.Hints().Of(owner.Number()) != 1 {
 		t.Errorf("the fallback replica has %v, %v, and %d hints, want 1", got, err, r.Hints().Of(owner.Number()))
 	}
-	done = &replica.Work{Kind: replica.WorkHintDone, Part: part, Key: key, Target: owner.Number(),
-		Digest: o.Digest()}
+	done = replica.DeleteHints(replica.ObjectHints, owner.Number(), delivered, nil)
 	disk.doubt = true
 	r.Do(done)
 	if n := r.Hints().Of(owner.Number()); n != 0 {
@@ -102,8 +101,7 @@ func TestDeletionInDoubtUpdatesMerkleTree(t *testing.T) {
 	}, version.KeepSiblings)
 	r.Do(&replica.Work{Kind: replica.WorkMerge, Part: part, Key: key, Object: o})
 	disk.doubt = true
-	w := &replica.Work{Kind: replica.WorkPurgeTombstones, Part: part, Entries: []replica.Entry{{Part: part, Key: key,
-		Digest: o.Digest()}}}
+	w := replica.PurgeTombstones(part, []replica.Entry{{Part: part, Key: key, Digest: o.Digest()}}, 0, nil)
 	r.Do(w)
 	left, _, err := r.Read(part, key)
 	if err != nil || len(left.Clock) > 0 || r.Root(part) != 0 {

@@ -10,15 +10,22 @@ import (
 )
 
 // A partition can move while hints for its previous owners are pending. The writes must then reach
-// the nodes that have taken over, so a WorkRetargetHints gives those hints new targets.
+// the nodes that have taken over, so RetargetHints gives those hints new targets.
 
-// retarget replaces each hint whose target is no longer a replica with hints for the nodes that
-// are, in the partitions of w.Entries. It holds a partition's lock for only a few hints at a time.
-func (hs *hintStore) retarget(w *Work) (err error) {
-	for _, e := range w.Entries {
+// RetargetHints returns the job that replaces each hint in parts whose target is no longer a
+// replica with hints for the nodes that are.
+func RetargetHints(parts []ring.Partition, done func(error)) *Work {
+	return newJob(JobRetargetHints, func(r *Replica, w *Work) error {
+		return errors.Join(r.hints.retarget(w, parts), r.recordHints.retarget(w, parts))
+	}, done)
+}
+
+// retarget holds a partition's lock for only a few hints at a time.
+func (hs *hintStore) retarget(w *Work, parts []ring.Partition) (err error) {
+	for _, part := range parts {
 		for _, node := range hs.counts.Targets() {
-			for next := hs.kind.Key(node, e.Part, nil); next != nil; w.yield() {
-				if next, err = hs.retargetChunk(w, node, e.Part, next); err != nil {
+			for next := hs.kind.Key(node, part, nil); next != nil; w.yield() {
+				if next, err = hs.retargetChunk(w, node, part, next); err != nil {
 					return err
 				}
 			}

@@ -113,9 +113,21 @@ func (in *incarnation) setTreesSince(since uint32) error {
 	return err
 }
 
-// confirm executes a WorkIncarnation, after the node has asked its peers for its earlier
-// incarnations. It durably raises the incarnation to n, which no earlier run has used, and deletes
-// freshKey.
+// MarkCaughtUp records that the node has caught up. Batches become durable in order, so a crash
+// cannot keep this record and lose the data that the node has received.
+func MarkCaughtUp(s Store) error {
+	var b lsm.Batch
+	b.Delete(catchingUpKey)
+	return ApplySynced(s, &b)
+}
+
+// ConfirmIncarnation returns the job that durably raises the incarnation to n, which no earlier run
+// has used. The node must first have asked its peers for its earlier incarnations.
+func ConfirmIncarnation(n uint32, done func(error)) *Work {
+	run := func(r *Replica, _ *Work) error { return r.incarnation.confirm(n) }
+	return newJob(JobConfirmIncarnation, run, done)
+}
+
 func (in *incarnation) confirm(n uint32) error {
 	in.lostUpTo.Store(n - 1) // the disk is new, or older than the peers remember
 	if err := in.raise(n); err != nil {

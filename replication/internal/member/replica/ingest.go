@@ -15,8 +15,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// A partition stream copies objects from another node in pages. A WorkMergePage merges one page
-// into the store with ordinary writes. A WorkIngest stores many pages as SSTables instead, so that
+// A partition stream copies objects from another node in pages. MergePage merges one page
+// into the store with ordinary writes. IngestPages stores many pages as SSTables instead, so that
 // their objects bypass the WAL, the memtable and most compactions. Both have the same result. An
 // ingestion has three steps:
 //
@@ -27,7 +27,7 @@ import (
 //     a batch that overrides the tables.
 //  3. The store commits the tables and the overlay atomically, and the partitions are unlocked.
 //
-// A page that is unusual in any way is left to a WorkMergePage, which also reports its errors.
+// A page that is unusual in any way is left to MergePage, which also reports its errors.
 
 const (
 	// A page is ingested only if the local data in its key range is small: at most minLocalBytes,
@@ -42,7 +42,7 @@ const (
 // errOutdated cancels an ingestion whose pages were validated for other replicas or bucket rules.
 var errOutdated = errors.New("the topology changed during the ingestion")
 
-// ingestion is the execution of one WorkIngest.
+// ingestion is the execution of one IngestPages.
 type ingestion struct {
 	*writer
 	acceptor *acceptor
@@ -57,7 +57,7 @@ type ingestion struct {
 	learned  []version.Actor // the incarnations of peers that the overlay records as seen
 }
 
-// ingestedPage is a WorkMergePage that the ingestion has accepted.
+// ingestedPage is a page that the ingestion has accepted.
 type ingestedPage struct {
 	*Work
 	bytes int
@@ -74,9 +74,14 @@ type ingestedPart struct {
 	floors  *floorState
 }
 
-// ingestPages executes a WorkIngest. It sets Result.Changed in the pages that it has durably
-// stored. The other pages have had no visible effect.
-func (r *Replica) ingestPages(w *Work) error {
+// IngestPages returns the job that stores pages, which are jobs from MergePage. It sets
+// Result.Changed in those that it has durably stored. The others have had no visible effect.
+func IngestPages(pages []*Work, done func(error)) *Work {
+	run := func(r *Replica, w *Work) error { return r.ingestPages(w, pages) }
+	return newJob(JobIngestPages, run, done)
+}
+
+func (r *Replica) ingestPages(w *Work, pages []*Work) error {
 	wr := &r.writer
 	if err := wr.objects.checkSpaceForRepair(); err != nil {
 		return err
@@ -84,7 +89,7 @@ func (r *Replica) ingestPages(w *Work) error {
 
 	in := &ingestion{writer: wr, acceptor: &r.acceptor, work: w,
 		rules: wr.objects.rules.Load().String(), expiry: make(map[uint32][]*Entry)}
-	pages := slices.DeleteFunc(slices.Clone(w.Pages), func(p *Work) bool {
+	pages = slices.DeleteFunc(slices.Clone(pages), func(p *Work) bool {
 		return len(p.Entries) == 0
 	})
 	slices.SortStableFunc(pages, func(a, b *Work) int {
@@ -106,7 +111,7 @@ func (r *Replica) ingestPages(w *Work) error {
 	defer in.unlock()
 
 	switch err := wr.objects.ingester().Ingest(in.writeTables, in.writeOverlay); {
-	case errors.Is(err, errOutdated): // nothing was stored; the pages are left to WorkMergePage
+	case errors.Is(err, errOutdated): // nothing was stored; the pages are left to MergePage
 		return nil
 	case err != nil:
 		return err
@@ -115,7 +120,7 @@ func (r *Replica) ingestPages(w *Work) error {
 	return nil
 }
 
-// add adds the next page to the ingestion, unless it must be left to a WorkMergePage.
+// add adds the next page to the ingestion, unless it must be left to MergePage.
 func (in *ingestion) add(page *Work) {
 	size := 0
 	for i := range page.Entries {
@@ -366,7 +371,7 @@ func (in *ingestion) mergeObject(b *lsm.Batch, p *ingestedPart, e *Entry, stored
 		return err
 	}
 	if _, isRecord := cas.RecordOf(old); !isRecord && in.objects.isPaxos(e.Key) {
-		return errOutdated // only a WorkMergePage can merge this; see legacyobject.go
+		return errOutdated // only MergePage can merge this; see legacyobject.go
 	}
 
 	theirs, _ := version.DecodeObject(e.Object) // add has validated it

@@ -91,9 +91,10 @@ func newMoveStory(t *testing.T, seed uint64) *moveStory {
 	must(t, err)
 	s.r.RestoreTrees(&start)
 	for _, part := range storyParts {
-		s.r.Do(&Work{Kind: WorkHashObjects, Part: part, Limit: FirstHashes}) // builds and persists the tree
+		s.r.Do(HashObjects(part, Selection{}, nil, FirstHashes, nil)) // builds and persists the tree
 		for first := 0; first < storyKeys; first += storyKeys / 2 {
-			page := &Work{Kind: WorkMergePage, Part: part, Epoch: 1}
+			page := MergePage(part, StreamStep{}, nil)
+			page.Epoch = 1
 			for i := first; i < first+storyKeys/2; i++ {
 				key, o := storyKey(i), s.write(7+uint32(part), version.Object{})
 				s.streamed[string(DataKey(part, key))] = o
@@ -143,7 +144,7 @@ func (s *moveStory) writeLive() {
 
 // ingest ingests the pages, and calls between in the steps in which no partition is locked.
 func (s *moveStory) ingest(between func()) error {
-	w := &Work{Kind: WorkIngest, Pages: s.pages}
+	w := IngestPages(s.pages, nil)
 	SetYield(w, between)
 	s.r.Do(w)
 	return w.Result.Err
@@ -350,7 +351,7 @@ func TestIngestedMoveFindsDiskFullAnywhere(t *testing.T) {
 					t.Fatalf("write %d: a page counts as stored", n)
 				}
 				s.r.Do(page)
-				s.r.Do(&Work{Kind: WorkKeepTree, Part: page.Part})
+				s.r.Do(PersistTree(page.Part))
 				must(t, page.Result.Err)
 			}
 			s.check(fmt.Sprint("after failed write ", n), s.live.with(s.streamed))

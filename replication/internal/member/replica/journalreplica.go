@@ -32,7 +32,7 @@ func JournalOf(r *Replica) *Journal { return &r.objects.journal }
 // usesMarker reports whether the changes of w need no journal entries, because a marker replaces
 // them. That holds for a stream with a source. It also holds for an acceptor that drops its
 // records, because it is about to receive them again by a stream.
-func (w *Work) usesMarker() bool { return w.hasSource() || w.Kind == WorkDropRecords }
+func (w *Work) usesMarker() bool { return w.hasSource() || w.Job == JobDropRecords }
 
 // markStreamed writes a marker for each Work that stores a page of a stream with a source.
 func (st *objectStore) markStreamed(wallMillis int64, all ...*Work) error {

@@ -29,16 +29,18 @@ type merkleState struct {
 	changedAt int64 // wall clock of the last change, in Unix milliseconds
 	isUnused  bool  // the store was empty at Open, and no object was written since
 
-	pendingReindexes atomic.Int32 // unfinished WorkRelist rebuilds of the tombstone index
+	pendingReindexes atomic.Int32 // unfinished rebuilds of the tombstone index
 }
 
-// buildTrees builds the Merkle trees of the partitions that the entries name.
-func (r *Replica) buildTrees(w *Work) error {
-	var errs []error
-	for _, e := range w.Entries {
-		errs = append(errs, r.buildTree(w, e.Part))
-	}
-	return errors.Join(errs...)
+// BuildTrees returns the job that builds the Merkle trees of parts. It continues after an error.
+func BuildTrees(parts []ring.Partition, done func(error)) *Work {
+	return newJob(JobBuildTrees, func(r *Replica, w *Work) error {
+		var errs []error
+		for _, part := range parts {
+			errs = append(errs, r.buildTree(w, part))
+		}
+		return errors.Join(errs...)
+	}, done)
 }
 
 // buildTree builds the Merkle tree of a partition without blocking writes. Under the partition's

@@ -274,6 +274,16 @@ func EntryHashOf(key []byte, o *version.Object) uint64 {
 	return ring.EntryHash(key, o.Digest())
 }
 
+// PersistTree returns the job that persists the Merkle tree of a partition after a stream.
+func PersistTree(part ring.Partition) *Work {
+	return newJob(JobPersistTree, func(r *Replica, _ *Work) error {
+		p := r.objects.lock(part)
+		defer p.mu.Unlock()
+		r.trees.persist(part)
+		return nil
+	}, onlyCountError).on(part, nil)
+}
+
 // persist writes the whole Merkle tree of a partition to the store. It does nothing while the
 // tombstone index awaits a rebuild, so that a restart rebuilds both the tree and the index. If the
 // write fails, the next start rebuilds the tree. The caller holds the partition's lock.

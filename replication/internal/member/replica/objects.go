@@ -155,7 +155,7 @@ func (st *objectStore) updateIndexes(b *lsm.Batch, part ring.Partition, key []by
 // background work delays requests only briefly. It calls fn once if there are no entries.
 func (st *objectStore) inLockedChunks(w *Work, fn func(entries []Entry, b *lsm.Batch) error) error {
 	doChunk := func(entries []Entry) error {
-		if w.Kind != WorkDropPartition && w.Kind != WorkAgreed { // these read no objects
+		if w.Job != JobDropPartition && w.Job != JobRecordAgreement { // these read no objects
 			if err := st.prefetchAllRemote(w.Part, entries); err != nil {
 				return err
 			}

@@ -59,7 +59,7 @@ func (w *Work) KeepPage(entries []Entry, size int) {
 	}
 }
 
-// ReleasePage recycles the memory of the entries of a finished WorkReadMissing or WorkMergePage.
+// ReleasePage recycles the memory of the entries of a finished ReadMissing or MergePage.
 func (w *Work) ReleasePage() {
 	if p := w.page; p != nil {
 		clear(p.entries)

@@ -31,24 +31,6 @@ func (k HintKind) Key(node uint32, part ring.Partition, key []byte) []byte {
 	return name
 }
 
-// NewWork returns a WorkHint, WorkHintScan or WorkHintDone for the hints of a target.
-// Work has no field for the kind of hint, so a non-nil Work.Copies marks work on record hints.
-func (k HintKind) NewWork(kind WorkKind, target uint32) *Work {
-	w := &Work{Kind: kind, Target: target}
-	if k == RecordHints {
-		w.Copies = new(RecordTransfer)
-	}
-	return w
-}
-
-// HintKindOf returns the kind of hints that w concerns.
-func HintKindOf(w *Work) HintKind {
-	if w.Copies != nil {
-		return RecordHints
-	}
-	return ObjectHints
-}
-
 // Counts returns the counts of the pending hints of this kind.
 func (k HintKind) Counts(r *Replica) *HintCounts { return &r.hintsOf(k).counts }
 
@@ -64,15 +46,17 @@ func PendingHints(r *Replica, target uint32) int {
 	return r.hints.counts.Of(target) + r.recordHints.counts.Of(target)
 }
 
-// storeRecordHints stores a hint for w.Target and each of w.Entries.
-func (hs *hintStore) storeRecordHints(w *Work) error {
-	err := hs.objects.checkSpaceForRepair()
-	var b lsm.Batch
-	for i := 0; i < len(w.Entries) && err == nil; i++ {
-		b.Reset()
-		err = hs.storeRecordHint(&b, w.Target, &w.Entries[i])
-	}
-	return err
+// StoreRecordHints returns the job that stores a hint for the target and each of the keys.
+func StoreRecordHints(target uint32, keys []Entry) *Work {
+	return newJob(JobStoreRecordHints, func(r *Replica, _ *Work) error {
+		err := r.objects.checkSpaceForRepair()
+		var b lsm.Batch
+		for i := 0; i < len(keys) && err == nil; i++ {
+			b.Reset()
+			err = r.recordHints.storeRecordHint(&b, target, &keys[i])
+		}
+		return err
+	}, nil)
 }
 
 func (hs *hintStore) storeRecordHint(b *lsm.Batch, target uint32, e *Entry) error {

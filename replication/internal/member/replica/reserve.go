@@ -47,10 +47,16 @@ func growReserve(s Store, topologyBytes int) {
 
 var errNoReserve = errors.New("the topology cannot be stored in the reserved disk space")
 
-// reserveTopology stores a topology in the reserve after the engine has failed to store it. That
-// attempt has already raised the fences, which reject Work for the previous owners; see
-// topology.go. A forced recovery starts a new generation of the topology. Such a topology is never
-// stored here, because the votes of the previous generation must be deleted atomically with it.
+// ReserveTopology returns the job that stores a topology in the reserve after the engine has failed
+// to store it. That attempt has already raised the fences, which reject Work for the previous
+// owners; see topology.go. A forced recovery starts a new generation of the topology. Such a
+// topology is never stored here, because the votes of the previous generation must be deleted
+// atomically with it.
+func ReserveTopology(a *TopologyUpdate, done func(error)) *Work {
+	run := func(r *Replica, _ *Work) error { return r.voter.reserveTopology(a) }
+	return newJob(JobApplyTopology, run, done)
+}
+
 func (v *voter) reserveTopology(a *TopologyUpdate) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()

@@ -61,11 +61,14 @@ type SpanPage struct {
 // NewSpanWork returns the Work that reads s. It is a WorkScan, and subject to the same limits.
 func NewSpanWork(r *Replica, s *Span, purpose Purpose) *Work {
 	s.objects = &r.objects
-	return &Work{Kind: WorkScan, For: purpose, operation: s}
+	return &Work{Kind: WorkScan, For: purpose, span: s}
 }
 
-// Run implements Operation. It returns the first error, and still reads the other partitions.
-func (s *Span) Run(store Store) (firstErr error) {
+// SpanOf returns the Span that w reads, or nil.
+func SpanOf(w *Work) *Span { return w.span }
+
+// read returns the first error, and still reads the other partitions.
+func (s *Span) read(store Store) (firstErr error) {
 	_, isEngine := store.(EngineStore) // a simulation must not depend on the real clock
 	began := time.Now()
 	for _, item := range s.Wanted {

@@ -18,8 +18,8 @@ func (r *Replica) HasRemoteTables() bool { return r.objects.hasRemote }
 // Placement returns the current assignment of partitions to nodes.
 func (r *Replica) Placement() *ring.Placement { return r.objects.placement.Load() }
 
-// SetPlacement replaces the placement. Work for the previous placement is rejected only after a
-// WorkApplyTopology has raised the fences of the affected partitions. A fence is the lowest
+// SetPlacement replaces the placement. Work for the previous placement is rejected only after
+// ApplyTopology has raised the fences of the affected partitions. A fence is the lowest
 // partition epoch (Work.Epoch) that a partition accepts.
 func (r *Replica) SetPlacement(p *ring.Placement) { r.objects.placement.Store(p) }
 
@@ -66,8 +66,8 @@ func (r *Replica) FencedRoot(part ring.Partition) uint64 {
 	return r.objects.parts[part].fencedRoot.Load()
 }
 
-// ExpectReindex records that a WorkRelist will rebuild the tombstone index of a partition. Until
-// that work succeeds, the partition's Merkle tree is not persisted.
+// ExpectReindex records that ReindexTombstones will rebuild the tombstone index of a partition.
+// Until that work succeeds, the partition's Merkle tree is not persisted.
 func (r *Replica) ExpectReindex(part ring.Partition) { r.trees.parts[part].pendingReindexes.Add(1) }
 
 // CanVote reports whether this node's Paxos acceptor for a partition has complete state.
@@ -105,7 +105,7 @@ func (r *Replica) InitGeneration(generation uint64) { r.voter.generation = gener
 // recovery is in progress.
 func (r *Replica) RecoveryFence() uint64 { return r.voter.recoveryFence.Load() }
 
-// SetRecoveryFence sets the recovery fence in memory. A WorkStoreFence persists it.
+// SetRecoveryFence sets the recovery fence in memory. StoreRecoveryFence persists it.
 func (r *Replica) SetRecoveryFence(generation uint64) { r.voter.recoveryFence.Store(generation) }
 
 // Finish must be called when w has become durable or has failed. If w wrote a multi-key batch, the

@@ -183,7 +183,7 @@ func (r *Replica) LiveWrites() uint64 { return r.objects.written.Load() }
 
 // countWrites counts n objects that w has written.
 func (st *objectStore) countWrites(w *Work, n int) {
-	if w.Kind == WorkMergePage || w.Kind == WorkTakeRecords {
+	if w.Job == JobMergePage || w.Job == JobRecoverRecords {
 		st.streamed.Add(uint64(n))
 	} else {
 		st.written.Add(uint64(n))

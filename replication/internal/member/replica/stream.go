@@ -12,8 +12,8 @@ import (
 )
 
 // A stream copies a partition from a sender to a receiver, which may already have a part of it. For
-// one key range after another, the receiver hashes the objects that it has (WorkHashObjects), and
-// the sender reads the objects whose hashes are not in that list (WorkReadMissing). This file has
+// one key range after another, the receiver hashes the objects that it has (HashObjects), and
+// the sender reads the objects whose hashes are not in that list (ReadMissing). This file has
 // those reads. See streamreceive.go for the writes.
 //
 // Both reads take their range from Work.Lower and Work.Upper, and their other parameters from a
@@ -43,9 +43,18 @@ const (
 	lockedObjects = 32
 )
 
-// hashObjects executes a WorkHashObjects. If the partition is almost empty, it also builds its
-// Merkle tree. That is cheap at this point, whereas a later build would have to read all the
-// streamed objects again.
+// HashObjects returns the job that hashes up to limit selected objects, from the key lower on. It
+// leaves the hashes in Work.Value, and the end of their range in Work.Upper.
+func HashObjects(part ring.Partition, s Selection, lower []byte, limit int,
+	done func(*Work)) *Work {
+	w := newStreamJob(JobHashObjects, part, StreamStep{Selection: s}, (*Replica).hashObjects, done)
+	w.Lower = lower
+	w.Limit = limit
+	return w
+}
+
+// hashObjects also builds the Merkle tree of a partition that is almost empty. That is cheap at
+// this point, whereas a later build would have to read all the streamed objects again.
 func (r *Replica) hashObjects(w *Work) error {
 	if err := r.objects.hashObjects(w); err != nil {
 		return err
@@ -138,7 +147,7 @@ func (s HashSet) has(key, object []byte) bool {
 	return has
 }
 
-// DecodeHashes decodes a list of hashes that WorkHashObjects produced. len(b) must be a multiple of
+// DecodeHashes decodes a list of hashes that HashObjects produced. len(b) must be a multiple of
 // HashBytes.
 func DecodeHashes(b []byte) HashSet {
 	set := make(HashSet, len(b)/HashBytes)
@@ -146,6 +155,19 @@ func DecodeHashes(b []byte) HashSet {
 		set[binary.LittleEndian.Uint64(b)] = struct{}{}
 	}
 	return set
+}
+
+// ReadMissing returns the job that reads a page of the objects in [lower, upper) that the receiver
+// lacks, of at most about maxBytes. It leaves them in Result.Entries, and the end of the page in
+// Work.After.
+func ReadMissing(part ring.Partition, step StreamStep, lower, upper []byte, maxBytes int,
+	done func(*Work)) *Work {
+	run := func(r *Replica, w *Work) error { return r.objects.checkRead(w, r.readPage(w)) }
+	w := newStreamJob(JobReadMissing, part, step, run, done)
+	w.Lower = lower
+	w.Upper = upper
+	w.Limit = maxBytes
+	return w
 }
 
 // readPage executes the request of a stream on the sender.
@@ -194,7 +216,7 @@ func leavesExcept(tree *ring.Tree, except *LeafSet) []ring.LeafSum {
 	return leaves
 }
 
-// missingPage reads a page of the objects in [w.Lower, w.Upper) whose hashes are not in w.Sums. It
+// missingPage reads a page of the objects in [w.Lower, w.Upper) whose hashes are not in Sums. It
 // sets w.After to the end of the page, which is w.Upper for the last page.
 func (st *objectStore) missingPage(w *Work) error {
 	w.After = w.Upper
@@ -215,7 +237,7 @@ func (st *objectStore) missingPage(w *Work) error {
 		}
 
 		w.Result.Read += len(object)
-		if !st.selects(&s.Selection, key, object) || w.Sums.has(key, object) {
+		if !st.selects(&s.Selection, key, object) || s.Sums.has(key, object) {
 			continue
 		}
 		if s.Flags.Has(OnlyDeletions) && !MayFreeSpace(key, object) {

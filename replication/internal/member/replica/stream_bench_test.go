@@ -11,7 +11,6 @@ import (
 	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/fixture"
-	"kvd/replication/ring"
 	"kvd/replication/version"
 )
 
@@ -84,7 +83,7 @@ func copyPartition(b *testing.B, source, target *replica.Replica) (total int) {
 	go func() {
 		defer close(pages)
 		for more, next := true, []byte(nil); more; {
-			w := &replica.Work{Kind: replica.WorkReadMissing, Part: 1, Lower: next, Limit: repair.PullAhead}
+			w := replica.ReadMissing(1, replica.StreamStep{Root: replica.UnknownRoot}, next, nil, repair.PullAhead, nil)
 			source.Do(w)
 			if w.Result.Err != nil {
 				b.Error(w.Result.Err)
@@ -106,7 +105,8 @@ func copyPartition(b *testing.B, source, target *replica.Replica) (total int) {
 		}
 	}()
 	for page := range pages {
-		w := &replica.Work{Kind: replica.WorkMergePage, Part: ring.Partition(1), Entries: page}
+		w := replica.MergePage(1, replica.StreamStep{}, nil)
+		w.Entries = page
 		target.Do(w)
 		if w.Result.Err != nil {
 			b.Error(w.Result.Err)

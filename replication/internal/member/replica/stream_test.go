@@ -25,11 +25,11 @@ func TestRefusedPageKeepsTheStoredTree(t *testing.T) {
 	write := &replica.Work{Kind: replica.WorkUpdate, Part: part, Key: key, Value: []byte("v")}
 	source.Do(write)
 	target.RestoreTrees(&start)
-	target.Do(&replica.Work{Kind: replica.WorkHashObjects, Part: part, Limit: replica.FirstHashes}) // stores the tree
+	target.Do(replica.HashObjects(part, replica.Selection{}, nil, replica.FirstHashes, nil)) // stores the tree
 
 	disk.LimitFreeSpace(1000) // only for clients
-	take := &replica.Work{Kind: replica.WorkMergePage, Part: part,
-		Entries: []replica.Entry{{Part: part, Key: key, Object: write.Result.Encoded}}}
+	take := replica.MergePage(part, replica.StreamStep{}, nil)
+	take.Entries = []replica.Entry{{Part: part, Key: key, Object: write.Result.Encoded}}
 	if target.Do(take); !errors.Is(take.Result.Err, lsm.ErrDiskFull) {
 		t.Fatal(take.Result.Err)
 	}

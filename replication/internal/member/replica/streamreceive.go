@@ -6,6 +6,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/cas"
+	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
@@ -19,8 +20,12 @@ import (
 // marker instead of an entry for each key, and the Merkle tree is stored once at the end instead of
 // a leaf with each object.
 
-// receivePage stores a page of a stream. If a page with a source changes anything, the partition's
-// Merkle tree is not persisted until the next WorkKeepTree.
+// MergePage returns the synced job that stores a page of a stream; see Work.KeepPage. If a page
+// with a source changes anything, the partition's Merkle tree is not persisted until PersistTree.
+func MergePage(part ring.Partition, step StreamStep, done func(*Work)) *Work {
+	return newStreamJob(JobMergePage, part, step, (*Replica).receivePage, done).synced()
+}
+
 func (r *Replica) receivePage(w *Work) error {
 	// An empty page gets a journal marker too, because the sender may have deleted keys and purged
 	// their tombstones.
@@ -33,7 +38,8 @@ func (r *Replica) receivePage(w *Work) error {
 		err = r.receiveEach(w)
 	}
 	if err == nil {
-		r.objects.markCold(w.Part, w.Cold) // what was remote on the sender becomes remote here
+		// What was remote on the sender becomes remote here.
+		r.objects.markCold(w.Part, w.stream.Cold)
 	}
 	return err
 }

@@ -28,7 +28,7 @@ func TestPullStartsWhileObjectStoreIsUnavailable(t *testing.T) {
 	}
 	disk.Cold = &simdisk.Tier{Unavailable: true}
 	for lower, want := range map[string]error{"": nil, "k": lsm.ErrTierAway} {
-		w := &replica.Work{Kind: replica.WorkHashObjects, Lower: []byte(lower), Limit: replica.FirstHashes}
+		w := replica.HashObjects(0, replica.Selection{}, []byte(lower), replica.FirstHashes, nil)
 		if r.Do(w); !errors.Is(w.Result.Err, want) {
 			t.Errorf("hashes from %q on: %v", lower, w.Result.Err)
 		}
@@ -79,24 +79,25 @@ func TestPartitionIsNotLockedForTheObjectStore(t *testing.T) {
 	}
 	replica.Inspect(r).SetStore(unavailableStore{disk, t, r}, true)
 	entries := []replica.Entry{{Key: key}}
+	page := replica.MergePage(0, replica.StreamStep{}, nil)
+	page.Entries = entries
 	for _, w := range []*replica.Work{
 		{Kind: replica.WorkUpdate, Key: key, Blind: true},
 		{Kind: replica.WorkMerge, Key: key},
-		{Kind: replica.WorkMergePage, Entries: entries},
-		{Kind: replica.WorkHintDone, Key: key},
-		{Kind: replica.WorkCheck, Entries: entries},
-		{Kind: replica.WorkPurgeTombstones, Entries: entries},
-		{Kind: replica.WorkRelist},
-		{Kind: replica.WorkTakeRecords, Entries: entries, Copies: new(replica.RecordTransfer)},
-		{Kind: replica.WorkTakeCopies, Entries: entries, Copies: new(replica.RecordTransfer)},
-		{Kind: replica.WorkDropRecords, Entries: entries},
+		page,
+		replica.DeleteHints(replica.ObjectHints, 0, entries, nil),
+		replica.CheckTombstones(0, entries, nil),
+		replica.PurgeTombstones(0, entries, 0, nil),
+		replica.ReindexTombstones(0, nil),
+		replica.RecoverRecords(entries),
+		replica.RepairRecords(0, entries, 0, nil),
+		replica.DropRecords(0, nil),
 	} {
 		if r.Do(w); !errors.Is(w.Result.Err, lsm.ErrTierAway) {
-			t.Errorf("kind %d: %v", w.Kind, w.Result.Err)
+			t.Errorf("%s: %v", w.Name(), w.Result.Err)
 		}
 	}
-	empty := &replica.Work{Kind: replica.WorkPurgeExpired, Limit: repair.MaxSweepEntries,
-		Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false)}
+	empty := replica.PurgeExpired(replica.NewExpiryCursor(time.Hour.Milliseconds(), false), repair.MaxSweepEntries, nil)
 	if r.Do(empty); empty.Result.Err != nil {
 		t.Error(empty.Result.Err)
 	}

@@ -96,10 +96,14 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 	return applyMetadata(ti.objects.store, &b)
 }
 
-// reindexPartition builds the tombstone index of a partition, as far as it fits. Afterwards the
-// partition has an overflow marker unless its index is complete.
-func (ti *tombstoneIndex) reindexPartition(w *Work) error {
-	part := w.Part
+// ReindexTombstones returns the job that builds the tombstone index of a partition, as far as it
+// fits. Afterwards the partition has an overflow marker unless its index is complete.
+func ReindexTombstones(part ring.Partition, done func(error)) *Work {
+	run := func(r *Replica, w *Work) error { return r.tombstones.reindexPartition(w, part) }
+	return newJob(JobReindexTombstones, run, done).on(part, nil)
+}
+
+func (ti *tombstoneIndex) reindexPartition(w *Work, part ring.Partition) error {
 	p := ti.objects.lock(part) // a write in progress may have seen the previous first owner
 	// A full disk omits index entries and counts them; see tombstonespace.go. The index is complete
 	// only if this count does not grow during the rebuild.
@@ -157,20 +161,31 @@ func (ti *tombstoneIndex) reindexFrom(w *Work, part ring.Partition, it StoreIter
 	return errors.Join(err, it.Close(), ti.reindexKeys(part, keys...))
 }
 
-// page reads a page of the tombstone index, starting at w.Lower. The page holds the tombstones of
-// one partition that are due for a check. On return w.Lower is the start of the next page, or nil
-// at the end.
-//
-// w.Latest is the time on the GraceClock one grace period ago. For the keys of w.Caches,
-// w.CacheLatest takes its place. The agreement of a tombstone decides whether it is due:
+// TombstoneScan selects a page of the tombstone index. The page holds the tombstones of one
+// partition that are due for a check, which the agreement of each decides:
 //
 //   - Without an agreement, it is due for its first check.
-//   - With an agreement up to w.Latest, it is due for its second check, and is marked Agreed.
+//   - With an agreement up to Latest, it is due for its second check, and is marked Agreed.
 //   - With a later agreement, it is skipped.
-//
-// A key is also skipped if one of the unavailable members in w.Targets can hold it.
-func (ti *tombstoneIndex) page(w *Work) error {
-	due, err := ti.dueEntries(w)
+type TombstoneScan struct {
+	From        []byte // the start of the page; afterwards that of the next, or nil at the end
+	Limit       int
+	Latest      time.Duration // the time on the GraceClock one grace period ago
+	CacheLatest time.Duration // takes the place of Latest for the keys of Caches
+	Caches      ring.CacheBuckets
+	Unavailable []uint32 // members; the keys that they can hold are skipped
+}
+
+// ScanTombstones returns the job that reads the page that s selects, and advances s.From.
+func ScanTombstones(s *TombstoneScan, done func(due []Entry, err error)) *Work {
+	run := func(r *Replica, w *Work) error { return r.tombstones.page(w, s) }
+	w := newJob(JobScanTombstones, run, nil)
+	w.done = func(err error) { done(w.Result.Entries, err) }
+	return w
+}
+
+func (ti *tombstoneIndex) page(w *Work, s *TombstoneScan) error {
+	due, err := ti.dueEntries(w, s)
 	if err != nil {
 		return err
 	}
@@ -189,7 +204,6 @@ func (ti *tombstoneIndex) page(w *Work) error {
 			continue
 		}
 
-		w.Part = e.Part
 		w.Result.Entries = append(w.Result.Entries, Entry{Part: e.Part, Key: e.Key,
 			Digest: o.Digest(), Agreed: e.Digest != 0 && e.Digest == o.Digest()})
 	}
@@ -198,16 +212,16 @@ func (ti *tombstoneIndex) page(w *Work) error {
 }
 
 // dueEntries returns the index entries for a page, each with its agreed digest, and advances
-// w.Lower.
-func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
+// s.From.
+func (ti *tombstoneIndex) dueEntries(w *Work, s *TombstoneScan) (due []Entry, err error) {
 	read := 0
 	size := 0
-	w.Lower, err = ti.scan(w, func(part ring.Partition, key, value []byte) bool {
+	s.From, err = ti.scan(w, s.From, func(part ring.Partition, key, value []byte) bool {
 		if read == maxIndexEntriesPerPage {
 			return false
 		}
 		if len(due) > 0 { // a page takes its first entry whatever its size
-			isFull := len(due) == w.Limit || size+len(key)+MaxEntryOverhead > PageBytes
+			isFull := len(due) == s.Limit || size+len(key)+MaxEntryOverhead > PageBytes
 			if isFull || part != due[0].Part {
 				return false
 			}
@@ -215,13 +229,13 @@ func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
 
 		read++
 		// Skip the overflow marker, and keys that cannot be checked while a member is unavailable.
-		if isMarker := len(key) == 0; isMarker || ti.canHold(w.Targets, part, key) {
+		if isMarker := len(key) == 0; isMarker || ti.canHold(s.Unavailable, part, key) {
 			return true
 		}
 
-		latest := w.Latest
-		if _, isCache := w.Caches[string(ring.BucketOf(key))]; isCache && ti.objects.isPaxos(key) {
-			latest = w.CacheLatest
+		latest := s.Latest
+		if _, isCache := s.Caches[string(ring.BucketOf(key))]; isCache && ti.objects.isPaxos(key) {
+			latest = s.CacheLatest
 		}
 		if agreed, tooEarly := ti.agreement(value, latest); !tooEarly {
 			size += len(key) + MaxEntryOverhead
@@ -242,14 +256,14 @@ func (ti *tombstoneIndex) canHold(members []uint32, part ring.Partition, key []b
 		slices.ContainsFunc(ti.objects.placement.Load().Owners(part), isListed))
 }
 
-// scan visits the index from w.Lower on. It returns the storage key of the first entry that visit
+// scan visits the index from a key on. It returns the storage key of the first entry that visit
 // does not accept, or nil at the end of the index.
 //
 // It closes its iterator before it yields. An open one keeps the SSTables that compactions have
 // replaced on the disk, and the disk of a cache has no room for them.
-func (ti *tombstoneIndex) scan(w *Work,
+func (ti *tombstoneIndex) scan(w *Work, from []byte,
 	visit func(part ring.Partition, key, value []byte) bool) (next []byte, err error) {
-	next = w.Lower
+	next = from
 	if next == nil {
 		next = []byte{TombstonePrefix}
 	}
@@ -286,9 +300,14 @@ func (ti *tombstoneIndex) agreement(b []byte, latest time.Duration) (digest uint
 	return binary.BigEndian.Uint64(b[12:]), at > latest
 }
 
-// recordAgreement records that all owners had the tombstones w.Entries at time w.Latest. An entry
-// without a digest revokes the agreement.
-func (ti *tombstoneIndex) recordAgreement(w *Work) error {
+// RecordAgreement returns the job that records that all owners had the tombstones at the given time
+// on the GraceClock. An entry without a digest revokes the agreement.
+func RecordAgreement(part ring.Partition, tombstones []Entry, at time.Duration) *Work {
+	run := func(r *Replica, w *Work) error { return r.tombstones.recordAgreement(w, at) }
+	return newJob(JobRecordAgreement, run, onlyCountError).on(part, tombstones)
+}
+
+func (ti *tombstoneIndex) recordAgreement(w *Work, at time.Duration) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		for _, e := range entries {
 			name := TombstoneKey(w.Part, e.Key)
@@ -306,7 +325,7 @@ func (ti *tombstoneIndex) recordAgreement(w *Work) error {
 
 			v := make([]byte, 0, agreementBytes)
 			v = binary.BigEndian.AppendUint32(v, ti.clock.origin)
-			v = binary.BigEndian.AppendUint64(v, uint64(w.Latest))
+			v = binary.BigEndian.AppendUint64(v, uint64(at))
 			b.Put(name, binary.BigEndian.AppendUint64(v, e.Digest))
 		}
 
@@ -317,25 +336,36 @@ func (ti *tombstoneIndex) recordAgreement(w *Work) error {
 	})
 }
 
-// check confirms tombstones to the coordinator of the collection. It returns those of w.Entries
-// whose value this node cannot resurrect: it has an identical tombstone, or it is not an owner and
-// lacks the key. A hint for such a key is harmless, because handoff sends the current object.
-// Without entries, check sets Result.Any if the partition has pending hints. The result holds
-// durably only after a sync.
-//
-// It also returns the acceptor's purge generation in Result.Gen. That is a counter which each purge
-// of Paxos records raises, so that messages from before the purge can be recognized; see package
-// cas.
-func (ti *tombstoneIndex) check(w *Work) error {
+// Confirmation is a node's response to the coordinator of the collection.
+type Confirmation struct {
+	// Entries lists the tombstones whose value this node cannot resurrect: it has an identical
+	// tombstone, or it is not an owner and lacks the key. A hint for such a key is harmless,
+	// because handoff sends the current object.
+	Entries  []Entry
+	HasHints bool   // the partition has pending hints; set only if no tombstones were given
+	Gen      uint64 // the acceptor's purge generation
+}
+
+// CheckTombstones returns the job that confirms tombstones. It is synced, because a tombstone may
+// be confirmed only once it is durable.
+func CheckTombstones(part ring.Partition, tombstones []Entry,
+	done func(Confirmation, error)) *Work {
+	var c Confirmation
+	run := func(r *Replica, w *Work) error { return r.tombstones.check(w, &c) }
+	w := newJob(JobCheckTombstones, run, func(err error) { done(c, err) })
+	return w.on(part, tombstones).synced()
+}
+
+func (ti *tombstoneIndex) check(w *Work, c *Confirmation) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, _ *lsm.Batch) (err error) {
 		if len(entries) == 0 {
-			w.Result.Any, err = ti.hints.hasPending(w.Part)
+			c.HasHints, err = ti.hints.hasPending(w.Part)
 			return err
 		}
 
 		isOwner := ti.objects.placement.Load().Owns(ti.objects.self, w.Part)
 		promise := &ti.acceptor.parts[w.Part].promise
-		w.Result.Gen = max(w.Result.Gen, promise.Gen)
+		c.Gen = max(c.Gen, promise.Gen)
 		for _, e := range entries {
 			if isOwner && !promise.Whole && ti.objects.isPaxos(e.Key) {
 				continue // the acceptor's state is incomplete until it has recovered
@@ -348,7 +378,7 @@ func (ti *tombstoneIndex) check(w *Work) error {
 			hasSameTombstone := o.Deleted() && o.Digest() == e.Digest
 			isAbsentOnNonOwner := !isOwner && len(o.Clock) == 0
 			if hasSameTombstone || isAbsentOnNonOwner {
-				w.Result.Entries = append(w.Result.Entries, e)
+				c.Entries = append(c.Entries, e)
 			}
 		}
 
@@ -356,9 +386,18 @@ func (ti *tombstoneIndex) check(w *Work) error {
 	})
 }
 
-// purge deletes those tombstones of w.Entries that are unchanged, and lists them in Result.Entries.
-// If the entries include Paxos records, it raises the acceptor's purge generation to w.Gen.
-func (ti *tombstoneIndex) purge(w *Work) error {
+// PurgeTombstones returns the job that deletes those of the tombstones that are unchanged. If they
+// include Paxos records, it raises the acceptor's purge generation to gen.
+func PurgeTombstones(part ring.Partition, tombstones []Entry, gen uint64,
+	done func(purged int)) *Work {
+	run := func(r *Replica, w *Work) error { return r.tombstones.purge(w, gen) }
+	w := newJob(JobPurgeTombstones, run, nil)
+	w.done = func(error) { done(len(w.Result.Entries)) }
+	return w.on(part, tombstones)
+}
+
+// purge lists the tombstones that it deletes in w.Result.Entries.
+func (ti *tombstoneIndex) purge(w *Work, gen uint64) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		// Nothing is purged while a backup takes its checkpoints; see Replica.PauseCommits.
 		if ti.acceptor.isPaused.Load() {
@@ -389,7 +428,7 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 		// The purge generation advances even if nothing was deleted, because other owners may
 		// purge keys that were overwritten here.
 		if hasRecords {
-			promise.Gen = max(promise.Gen, w.Gen)
+			promise.Gen = max(promise.Gen, gen)
 			ti.acceptor.putPromise(b, w.Part, &promise)
 		}
 		if b.Len() == 0 {

@@ -43,8 +43,8 @@ func (r *Replica) StartGraceClock(disk uint64) GraceClock {
 	return *c
 }
 
-// Run implements Operation. It stores the clock.
-func (c GraceClock) Run(s Store) error {
+// Save stores the clock.
+func (c GraceClock) Save(s Store) error {
 	v := binary.BigEndian.AppendUint32(nil, c.origin)
 	v = binary.BigEndian.AppendUint64(v, c.disk)
 	return put(s, graceClockKey, binary.BigEndian.AppendUint64(v, uint64(c.Reading)))

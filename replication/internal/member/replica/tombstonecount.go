@@ -16,30 +16,24 @@ type KeyCount struct {
 	NeedsReindex bool
 }
 
-// TombstoneCount is the Operation that counts the entries of the tombstone index. It omits the
-// partitions whose index or Merkle tree is being built. It also corrects the estimated size of the
-// index, which failed writes and deleted partitions distort.
-type TombstoneCount struct {
-	replica *Replica
-	work    *Work
-	Counts  []KeyCount
+// CountTombstones returns the job that counts the entries of the tombstone index. It omits the
+// partitions whose index or Merkle tree is being built, and all of them after an error. It also
+// corrects the estimated size of the index, which failed writes and deleted partitions distort.
+func CountTombstones(done func([]KeyCount)) *Work {
+	var counts []KeyCount
+	return newJob(JobCountTombstones, func(r *Replica, w *Work) (err error) {
+		counts, err = r.countTombstones(w)
+		return err
+	}, func(error) { done(counts) })
 }
 
-// NewTombstoneCount returns the Work that runs a TombstoneCount.
-func (r *Replica) NewTombstoneCount(purpose Purpose) *Work {
-	c := &TombstoneCount{replica: r}
-	c.work = NewUnsyncedWork(c, purpose)
-	return c.work
-}
-
-// Run implements Operation.
-func (c *TombstoneCount) Run(Store) error {
-	ti := &c.replica.tombstones
+func (r *Replica) countTombstones(w *Work) (counts []KeyCount, err error) {
+	ti := &r.tombstones
 	var all, sloppy [ring.Partitions]int
 	var hasMarker [ring.Partitions]bool
 	// The correction is the measured size of the index less the estimate before the scan.
 	correction := -ti.objects.indexBytes.Load()
-	_, err := ti.scan(c.work, func(part ring.Partition, key, _ []byte) bool {
+	_, err = ti.scan(w, nil, func(part ring.Partition, key, _ []byte) bool {
 		if isOverflowMarker := len(key) == 0; isOverflowMarker {
 			// This is an estimate: it lacks the entries that were omitted before a restart.
 			overflow := &ti.objects.parts[part].overflow
@@ -58,22 +52,22 @@ func (c *TombstoneCount) Run(Store) error {
 	})
 
 	if err != nil {
-		return err
+		return nil, err
 	}
 
 	ti.objects.indexBytes.Add(correction)
 	// A rebuild reads a whole partition, so it waits until there is room for many entries.
 	hasSpace := ti.objects.indexIsBelow(50) // percent of its limit
 	for part := range ring.Partition(ring.Partitions) {
-		n, isBuilt := c.replica.countObjects(part)
+		n, isBuilt := r.countObjects(part)
 		isIndexed := isBuilt && ti.trees.parts[part].pendingReindexes.Load() == 0
 		if isIndexed && ti.objects.collectsTombstones(part) {
-			c.Counts = append(c.Counts, KeyCount{Part: part, Live: max(n-all[part], 0),
+			counts = append(counts, KeyCount{Part: part, Live: max(n-all[part], 0),
 				Tombstones: all[part], Sloppy: sloppy[part],
 				NeedsReindex: hasMarker[part] && hasSpace})
 		}
 	}
-	return nil
+	return counts, nil
 }
 
 // countObjects returns the number of objects in a partition, without its commit record. The number

@@ -15,8 +15,8 @@ import (
 //
 // In place of an entry that does not fit, the batch writes the partition's overflow marker, which
 // is an entry with an empty key. TombstoneCount finds the markers. When purges have made room, a
-// WorkRelist adds the missing entries and deletes the marker. Versions without this limit delete a
-// marker like any entry that has no tombstone.
+// ReindexTombstones adds the missing entries and deletes the marker. Versions without this limit
+// delete a marker like any entry that has no tombstone.
 
 // indexOverflow counts the entries that were omitted from a partition's index since Open. It
 // changes under partition.mu.

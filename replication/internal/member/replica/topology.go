@@ -19,7 +19,7 @@ import (
 // ErrStale rejects Work with an outdated partition epoch. The work has had no effect.
 var ErrStale = errors.New("the replicas of the partition have changed")
 
-// TopologyUpdate is the topology that a WorkApplyTopology stores.
+// TopologyUpdate is the topology that ApplyTopology stores.
 type TopologyUpdate struct {
 	Gained     []ring.Partition // partitions that are new to this node; see acceptor.startVoting
 	Value      []byte           // the encoded register value
@@ -28,12 +28,15 @@ type TopologyUpdate struct {
 	Epoch      uint64           // version of the last change that nodes must act on
 	Placement  *ring.Placement
 	Users      uint64 // version of the user policy that the topology names
-
-	ToReserve bool // the engine failed to store it; see reserve.go
 }
 
-// applyTopology raises the fences of the partitions whose replicas have changed, and stores the
-// topology.
+// ApplyTopology returns the synced job that raises the fences of the partitions whose replicas have
+// changed, and stores the topology.
+func ApplyTopology(a *TopologyUpdate, done func(error)) *Work {
+	run := func(r *Replica, _ *Work) error { return r.applyTopology(a) }
+	return newJob(JobApplyTopology, run, done).synced()
+}
+
 func (r *Replica) applyTopology(a *TopologyUpdate) error {
 	if r.objects.isLeaving() {
 		r.objects.waitForWriters() // finish fallback writes in progress

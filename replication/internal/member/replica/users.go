@@ -19,7 +19,7 @@ import (
 // several, because a policy is stored before the topology that names it is chosen.
 var UsersKey = []byte{MetaPrefix, 'u'}
 
-// UsersRecord is the policy that a Work stores or loads.
+// UsersRecord is a stored policy.
 type UsersRecord struct {
 	Ref  ring.UsersRef
 	Data []byte // the encoded policy; immutable
@@ -48,9 +48,9 @@ func isUsersKey(k []byte) bool {
 	return bytes.HasPrefix(k, UsersKey) && len(k) == len(UsersKey)+8+sha256.Size
 }
 
-// LoadUsers sets r.Data to the stored policy that r.Ref names, or to nil if there is none.
+// Load sets r.Data to the stored policy that r.Ref names, or to nil if there is none.
 // A policy with the wrong hash counts as missing.
-func LoadUsers(s Store, r *UsersRecord) (err error) {
+func (r *UsersRecord) Load(s Store) (err error) {
 	r.Data, err = s.Get(nil, r.Key())
 	if err != nil || !r.IsValid() {
 		r.Data = nil
@@ -61,18 +61,18 @@ func LoadUsers(s Store, r *UsersRecord) (err error) {
 	return err
 }
 
-// storeUsers stores a policy, unless an intact copy is present. It does not sync.
-func storeUsers(s Store, r *UsersRecord) error {
+// Save stores a policy, unless an intact copy is present. It does not sync.
+func (r *UsersRecord) Save(s Store) error {
 	if have, err := s.Get(nil, r.Key()); err == nil && bytes.Equal(have, r.Data) {
 		return nil
 	}
 	return put(s, r.Key(), r.Data)
 }
 
-// pruneUsers deletes the policies up to the version of r, except r itself. It is called once a
+// Prune deletes the policies up to the version of r, except r itself. It is called once a
 // topology that names r is durable, so no later topology can name them. Later versions are kept,
 // because a proposed topology may rely on them.
-func pruneUsers(s Store, r *UsersRecord) error {
+func (r *UsersRecord) Prune(s Store) error {
 	var b lsm.Batch
 	keep := r.Key()
 	it := s.Iter(UsersKey, binary.BigEndian.AppendUint64(bytes.Clone(UsersKey), r.Ref.Version+1))

@@ -29,8 +29,8 @@ type Ballot struct {
 	HasResponse bool
 }
 
-// NeedsSync reports whether the vote must be durable before the response is sent.
-func (b *Ballot) NeedsSync() bool {
+// needsSync reports whether the vote must be durable before the response is sent.
+func (b *Ballot) needsSync() bool {
 	return b.Response.Kind == register.Promised || b.Response.Kind == register.Accepted
 }
 
@@ -53,12 +53,22 @@ type voter struct {
 	reserved uint64 // version of the topology last saved in the space for a full disk (reserve.go)
 }
 
-// vote handles a ballot. A promise must be durable before the response is sent. That includes a
-// repeated promise, because the first one may not have been synced yet.
-func (v *voter) vote(w *Work) (sync bool, err error) {
+// Vote returns the job that sets the response of a ballot. A promise must be durable before the
+// response is sent. That includes a repeated promise, because the first one may not have been
+// synced yet.
+func Vote(b *Ballot, done func(error)) *Work {
+	return newJob(JobVote, func(r *Replica, w *Work) error {
+		needsSync, err := r.voter.vote(b)
+		if needsSync {
+			w.Durability = lsm.Sync
+		}
+		return err
+	}, done)
+}
+
+func (v *voter) vote(b *Ballot) (sync bool, err error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	b := w.Ballot
 	// The stored votes belong to the register of one generation. A ballot for another register must
 	// neither see nor change them, so it gets no response.
 	if b.Generation != v.generation {
@@ -70,7 +80,7 @@ func (v *voter) vote(w *Work) (sync bool, err error) {
 	}
 	record, b.Response, b.HasResponse = record.Vote(b.Voter, &b.Request)
 	// Only a promise or an acceptance has to be stored.
-	if !b.HasResponse || !b.NeedsSync() {
+	if !b.HasResponse || !b.needsSync() {
 		return false, nil
 	}
 	err = SaveVotes(v.store, b.Voter.Disk, &record)
@@ -102,37 +112,56 @@ func SaveVotes(s Store, disk uint64, r *register.Record) error {
 	return put(s, VoteKey, r.AppendTo(binary.BigEndian.AppendUint64(nil, disk)))
 }
 
-// storeBootstrapValue stores w.Known, the first topology of a new cluster, in the record of a voter
-// that has no value yet.
-func (v *voter) storeBootstrapValue(w *Work) error {
+// StoreBootstrapValue returns the synced job that stores the first topology of a new cluster in the
+// record of the voter with this disk ID, unless it has a value already.
+func StoreBootstrapValue(disk, generation uint64, first register.Value, done func(error)) *Work {
+	return newJob(JobStoreBootstrapValue, func(r *Replica, _ *Work) error {
+		return r.voter.storeBootstrapValue(disk, generation, first)
+	}, done).synced()
+}
+
+func (v *voter) storeBootstrapValue(disk, generation uint64, first register.Value) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if w.Ballot.Generation != v.generation {
+	if generation != v.generation {
 		return ErrStale
 	}
-	disk := w.Ballot.Voter.Disk
 	record, err := LoadVotes(v.store, disk)
 	if err != nil {
 		return err
 	}
 	if len(record.Value.Voters) == 0 {
-		record.Value = *w.Known
+		record.Value = first
 	}
 	return SaveVotes(v.store, disk, &record)
 }
 
 var recoveryFenceKey = []byte{MetaPrefix, 'g'}
 
-// storeRecoveryFence persists the current recovery fence and returns it in Result.Digest. It reads
-// the fence when it runs, so two operations that are reordered both store the latest one.
-func (v *voter) storeRecoveryFence(w *Work) error {
+// StoreRecoveryFence returns the job that persists the current recovery fence. It reads the fence
+// when it runs, so two jobs that are reordered both store the latest one. Unless done is nil, the
+// job is synced.
+func StoreRecoveryFence(done func(stored uint64, err error)) *Work {
+	var fence uint64
+	w := newJob(JobStoreRecoveryFence, func(r *Replica, _ *Work) (err error) {
+		fence, err = r.voter.storeRecoveryFence()
+		return err
+	}, nil)
+	if done == nil {
+		return w
+	}
+	w.done = func(err error) { done(fence, err) }
+	return w.synced()
+}
+
+func (v *voter) storeRecoveryFence() (fence uint64, err error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	w.Result.Digest = v.recoveryFence.Load()
-	if w.Result.Digest == 0 {
-		return remove(v.store, recoveryFenceKey)
+	fence = v.recoveryFence.Load()
+	if fence == 0 {
+		return 0, remove(v.store, recoveryFenceKey)
 	}
-	return put(v.store, recoveryFenceKey, binary.BigEndian.AppendUint64(nil, w.Result.Digest))
+	return fence, put(v.store, recoveryFenceKey, binary.BigEndian.AppendUint64(nil, fence))
 }
 
 // load loads the recovery fence.

@@ -111,8 +111,11 @@ func (b *bucketOp) query(e *env.Env, node ring.NodeID) {
 	b.queries = append(b.queries, id)
 	e.Begin(id, b)
 	if node == e.Self {
-		e.Do(&replica.Work{Kind: replica.WorkCountKeys, For: env.ForBucket, ID: id,
-			Key: []byte(b.change.Bucket)})
+		e.Do(replica.CountKeys(b.change.Bucket, func(h wire.Holding) {
+			if e.Ops[id] == b { // else the phase has ended
+				b.responses[e.Self] = h
+			}
+		}))
 		return
 	}
 
@@ -270,21 +273,10 @@ func (tm *Manager) startHolding(from env.Origin, op *wire.Op, name string) {
 	}
 	h := &holdingOp{tm.env.NewID(), from}
 	tm.env.Begin(h.id, h)
-	tm.env.Do(&replica.Work{Kind: replica.WorkCountKeys, For: env.ForBucket, ID: h.id,
-		Key: []byte(name)})
-}
-
-// holdingCounted handles the result of a WorkCountKeys.
-func (tm *Manager) holdingCounted(w *replica.Work) {
-	h := w.Result.Holding
-	if w.Result.Err != nil {
-		h.Fault = w.Result.Err.Error()
-	}
-	switch op := tm.env.Ops[w.ID].(type) {
-	case *bucketOp:
-		op.responses[tm.env.Self] = h
-	case *holdingOp:
-		tm.env.End(w.ID)
-		tm.env.RespondJSON(op.from, h)
-	}
+	tm.env.Do(replica.CountKeys(name, func(held wire.Holding) {
+		if tm.env.Ops[h.id] == h {
+			tm.env.End(h.id)
+			tm.env.RespondJSON(h.from, held)
+		}
+	}))
 }

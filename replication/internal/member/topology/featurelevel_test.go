@@ -94,7 +94,7 @@ func TestLevelRisesWhenAnotherProposalCompletesBootstrap(t *testing.T) {
 	s := stoppedCluster(t, 1, 1)
 	n := s.Nodes[0]
 	n.BeforeWork = func(w *replica.Work) time.Duration {
-		if w.Kind != replica.WorkBootstrap {
+		if w.Job != replica.JobStoreBootstrapValue {
 			return 0
 		}
 		const delay = 10 * time.Millisecond // so that only the sync of this Work is slow
@@ -276,7 +276,7 @@ func lowerLevel(t *testing.T, s *sim.Cluster, level uint64, voteDelay time.Durat
 	delayVotes := func(register.Value, error) {
 		for _, n := range s.Nodes {
 			n.BeforeWork = func(w *replica.Work) time.Duration {
-				if w.Kind == replica.WorkVote {
+				if w.Job == replica.JobVote {
 					return voteDelay
 				}
 				return 0

@@ -154,7 +154,7 @@ func TestReplicaWithoutVotesStaysInItsQuorum(t *testing.T) {
 	s := sim.ChangingCluster(t, 3, 3)
 	n := s.Nodes[0]
 	n.BeforeWork = func(w *replica.Work) time.Duration {
-		if w.Kind == replica.WorkStartVoting {
+		if w.Job == replica.JobCompleteRecovery {
 			return time.Hour
 		}
 		return 0

@@ -102,7 +102,7 @@ func TestSecondChangeIsStoredFirst(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, f := range n.Core.Env.Effects {
-			if f.Kind == env.EffectWork && f.Work.Kind == replica.WorkApplyTopology {
+			if f.Kind == env.EffectWork && f.Work.Job == replica.JobApplyTopology {
 				adopt = append(adopt, f.Work)
 			}
 		}

@@ -2,12 +2,12 @@ package topology_test
 
 import (
 	"encoding/json"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
@@ -26,10 +26,10 @@ func startJoin(t *testing.T) (*sim.Cluster, *sim.Node) {
 	return s, n
 }
 
-func delayWork(nodes []*sim.Node, purpose replica.Purpose, delay time.Duration) {
+func delayWork(nodes []*sim.Node, delay time.Duration, jobs ...replica.Job) {
 	for _, n := range nodes {
 		n.BeforeWork = func(w *replica.Work) time.Duration {
-			if w.For == purpose {
+			if slices.Contains(jobs, w.Job) {
 				return delay
 			}
 			return 0
@@ -40,7 +40,7 @@ func delayWork(nodes []*sim.Node, purpose replica.Purpose, delay time.Duration) 
 // The proposer once abandoned every round after at most 1.6 s.
 func TestJoinFinishesWithSlowVoters(t *testing.T) {
 	s, _ := startJoin(t)
-	delayWork(s.Nodes, env.ForVote, 2*time.Second)
+	delayWork(s.Nodes, 2*time.Second, replica.JobVote)
 	if _, err := s.Settle(time.Minute); err != nil {
 		t.Fatal(err)
 	}
@@ -56,9 +56,11 @@ func TestJoinWithoutProgressNamesItsCause(t *testing.T) {
 			n.LinkBreaks(s.ByID["n3"])
 		},
 		"n4 has received no data from n1, n2, n3": func(s *sim.Cluster, _ *sim.Node) {
-			delayWork(s.Nodes, env.ForPull, time.Hour)
+			delayWork(s.Nodes, time.Hour, replica.JobHashObjects, replica.JobReadMissing, replica.JobMergePage)
 		},
-		"n2 took 6.0 s to vote": func(s *sim.Cluster, _ *sim.Node) { delayWork(s.Nodes, env.ForVote, 6*time.Second) },
+		"n2 took 6.0 s to vote": func(s *sim.Cluster, _ *sim.Node) {
+			delayWork(s.Nodes, 6*time.Second, replica.JobVote)
+		},
 		"coordinator n1 does not respond": func(s *sim.Cluster, n *sim.Node) {
 			n.Hang()
 			s.Net.Cut("n2", "n1")

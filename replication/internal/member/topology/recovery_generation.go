@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"time"
 
-	"kvd/lsm"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/register"
@@ -97,22 +96,17 @@ func (tm *Manager) raiseFence(generation uint64, from ring.NodeID, id uint64) {
 	tm.fence = generation
 	tm.fenceExpires = tm.env.Now.Since + FenceTimeout
 	tm.env.Replica.SetRecoveryFence(generation)
-	tm.env.Do(&replica.Work{Kind: replica.WorkStoreFence, For: env.ForFence, From: from, ID: id,
-		Durability: lsm.Sync})
-}
-
-// fenceStored responds to the query that has raised the fence, once the fence is durable.
-// Result.Digest is the fence that was stored, which another recovery may have replaced since.
-func (tm *Manager) fenceStored(w *replica.Work) {
-	if w.Result.Err == nil && w.Result.Durable && w.Result.Digest == tm.fence {
-		tm.sendPosition(w.From, w.ID)
-	}
+	tm.env.Do(replica.StoreRecoveryFence(func(stored uint64, err error) {
+		if err == nil && stored == tm.fence { // another recovery may have replaced the fence
+			tm.sendPosition(from, id)
+		}
+	}))
 }
 
 func (tm *Manager) liftFence() {
 	tm.fence = 0
 	tm.env.Replica.SetRecoveryFence(0)
-	tm.env.Do(&replica.Work{Kind: replica.WorkStoreFence, For: env.ForNothing})
+	tm.env.Do(replica.StoreRecoveryFence(nil))
 }
 
 func (tm *Manager) tickFence() {

@@ -4,7 +4,6 @@ import (
 	"slices"
 	"time"
 
-	"kvd/lsm"
 	"kvd/replication/access"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
@@ -34,7 +33,7 @@ type Users struct {
 	staged replica.UsersRecord // the last proposed policy; saves reading it back
 
 	isStored  bool          // held is durable
-	isWorking bool          // a Work loads wanted or stores held
+	isWorking bool          // a job loads wanted or stores held
 	named     uint64        // the latest version that a durable topology names
 	durable   ring.UsersRef // the latest policy that a restart would find
 	next      time.Duration // of the next attempt to obtain or store the policy, or env.Never
@@ -79,7 +78,7 @@ func (u *Users) Start(guard *access.Guard) {
 	r := replica.UsersRecord{Ref: u.wanted}
 	if u.wanted.Version > 0 {
 		// After an error, tick reads the record again, and then asks the peers.
-		_ = replica.LoadUsers(u.env.Replica.Store(), &r)
+		_ = r.Load(u.env.Replica.Store())
 		u.policy, _ = access.DecodePolicy(r.Data)
 	}
 
@@ -207,38 +206,44 @@ func (u *Users) tick() {
 
 	u.next = env.Never
 	switch {
-	case u.isWorking: // workDone continues
+	case u.isWorking: // load or store continues
 	case !u.IsCurrent():
-		u.isWorking = true
-		u.env.Do(&replica.Work{Kind: replica.WorkLoadUsers, For: env.ForUsers,
-			Users: &replica.UsersRecord{Ref: u.wanted}})
+		u.load()
 	case !u.isStored:
-		u.isWorking = true
-		u.env.Do(&replica.Work{Kind: replica.WorkStoreUsers, For: env.ForUsers,
-			Durability: lsm.Sync, Users: new(u.held)})
+		u.store()
 	}
 }
 
-// workDone handles the result of loading or storing a policy. A store has a second result when it
-// is durable.
-func (u *Users) workDone(w *replica.Work) {
-	isStore := w.Kind == replica.WorkStoreUsers
-	if isStore && w.Result.Err == nil && !w.Result.Durable {
-		return
-	}
-	u.isWorking = false
-	u.next = u.env.Now.Since
-	switch {
-	case isStore && w.Result.Err != nil:
-		u.next += StorePause
-	case isStore:
-		u.isStored = w.Users.Ref == u.held.Ref
-		u.noteDurable()
-	case w.Users.Ref == u.wanted && !u.IsCurrent(): // the local disk has been searched for it
-		if isAdopted := u.adopt(*w.Users); !isAdopted {
+// load searches the local disk for the wanted policy, and then the peers.
+func (u *Users) load() {
+	r := &replica.UsersRecord{Ref: u.wanted}
+	u.isWorking = true
+	u.env.Do(replica.NewJob("load users", r.Load, func(error) {
+		u.isWorking = false
+		u.next = u.env.Now.Since
+		if r.Ref != u.wanted || u.IsCurrent() {
+			return
+		}
+		if isAdopted := u.adopt(*r); !isAdopted {
 			u.fetch()
 		}
-	}
+	}))
+}
+
+// store makes the held policy durable.
+func (u *Users) store() {
+	r := new(u.held)
+	u.isWorking = true
+	u.env.Do(replica.NewSyncedJob("store users", r.Save, func(err error) {
+		u.isWorking = false
+		u.next = u.env.Now.Since
+		if err != nil {
+			u.next += StorePause
+			return
+		}
+		u.isStored = r.Ref == u.held.Ref
+		u.noteDurable()
+	}))
 }
 
 // fetch asks one peer for the wanted policy. The voters come first, because a majority of them has
@@ -280,8 +285,8 @@ func (u *Users) noteDurable() {
 		return
 	}
 	u.durable = u.held.Ref
-	u.env.Do(&replica.Work{Kind: replica.WorkPruneUsers, For: env.ForNothing,
-		Users: &replica.UsersRecord{Ref: u.durable}})
+	r := &replica.UsersRecord{Ref: u.durable}
+	u.env.Do(replica.NewJob("prune users", r.Prune, nil))
 	u.applied(u.env.Self, u.durable.Version)
 	for _, m := range u.env.Place.Members {
 		if version, ok := u.unconfirmed[m.ID]; ok {
@@ -367,21 +372,17 @@ func (u *Users) exchangeTopology(peer ring.NodeID, version uint64) {
 	}
 }
 
-// stage stores a policy that a node intends to propose.
+// stage stores a policy that a node intends to propose, and tells it when the policy is durable.
 func (u *Users) stage(proposer ring.NodeID, r replica.UsersRecord) {
 	u.staged = r
-	u.env.Do(&replica.Work{Kind: replica.WorkStoreUsers, For: env.ForStagedUsers, From: proposer,
-		Durability: lsm.Sync, Users: &r})
-}
-
-// stageDone tells the proposer that its policy is durable on this node.
-func (u *Users) stageDone(w *replica.Work) {
-	switch {
-	case w.Result.Err != nil || !w.Result.Durable:
+	u.env.Do(replica.NewSyncedJob("stage users", r.Save, func(err error) {
+		switch {
+		case err != nil:
 		// There is nothing to confirm. The proposer repeats its request if necessary.
-	case w.From == u.env.Self:
-		u.stagedOn(w.From, u.env.Config.Disk, w.Users.Ref)
-	default:
-		u.send(w.From, usersStaged, *w.Users)
-	}
+		case proposer == u.env.Self:
+			u.stagedOn(proposer, u.env.Config.Disk, r.Ref)
+		default:
+			u.send(proposer, usersStaged, r)
+		}
+	}))
 }

@@ -1,7 +1,6 @@
 package topology
 
 import (
-	"kvd/lsm"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/register"
@@ -13,7 +12,7 @@ import (
 // (propose.go) or to the bootstrap (bootstrap.go).
 //
 // The requests are Prepare and Accept, as in Paxos, and Query, with which a node of a new cluster
-// asks whether the bootstrap has finished. The vote itself is computed and stored by a WorkVote;
+// asks whether the bootstrap has finished. The vote itself is computed and stored by replica.Vote;
 // see register.Record.Vote.
 
 // proposalNumber returns a number that this node has not used in any incarnation. The node must
@@ -67,32 +66,27 @@ func (tm *Manager) vote(from ring.NodeID, id uint64, request register.Message) {
 		// part in this generation; see recovery_generation.go.
 		return
 	}
-	tm.env.Do(&replica.Work{Kind: replica.WorkVote, For: env.ForVote, From: from, ID: id,
-		Durability: lsm.Sync, Ballot: &replica.Ballot{Voter: tm.voter(),
-			Generation: tm.env.Generation(), Request: request}})
+	b := &replica.Ballot{Voter: tm.voter(), Generation: tm.env.Generation(), Request: request}
+	tm.env.Do(replica.Vote(b, func(err error) {
+		if err == nil && b.HasResponse {
+			tm.voted(from, id, b)
+		}
+	}))
 }
 
-// voted sends the response that a WorkVote has computed.
-func (tm *Manager) voted(w *replica.Work) {
-	b := w.Ballot
-	if w.Result.Err != nil || !b.HasResponse {
-		return
-	}
-	if b.NeedsSync() && !w.Result.Durable {
-		return // a second result follows the sync
-	}
-
+// voted sends the response of a ballot.
+func (tm *Manager) voted(to ring.NodeID, id uint64, b *replica.Ballot) {
 	if b.Response.Kind == register.Accepted {
 		// The proposer may stop before it announces the outcome. If this node does not learn it
 		// soon, Rebalancer.tick reads the register.
 		tm.rebalancer.voted = b.Request.Value.Version
 		tm.rebalancer.votedAt = tm.env.Now.Since
 	}
-	if w.From == tm.env.Self {
-		tm.voteReceived(w.ID, &b.Response)
+	if to == tm.env.Self {
+		tm.voteReceived(id, &b.Response)
 		return
 	}
-	tm.sendRegister(w.From, w.ID, &b.Response)
+	tm.sendRegister(to, id, &b.Response)
 }
 
 func (tm *Manager) sendRegister(to ring.NodeID, id uint64, m *register.Message) {

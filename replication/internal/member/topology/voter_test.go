@@ -145,7 +145,7 @@ func TestVotesWaitForTheDisk(t *testing.T) {
 	message := env.Message{Kind: env.MsgRegister, Cluster: sim.ClusterID, Epoch: 1, ID: 5, Body: request.AppendTo(nil)}
 	sent := func(e env.Event) (w *replica.Work, sent bool) {
 		for _, f := range n.Core.Step(n.Instant(), e) {
-			if f.Kind == env.EffectWork && f.Work.Kind == replica.WorkVote {
+			if f.Kind == env.EffectWork && f.Work.Job == replica.JobVote {
 				w = f.Work
 			}
 			if m, err := env.DecodeMessage(f.Message); err == nil && m.Kind == env.MsgRegister {
@@ -382,7 +382,7 @@ func TestRefusedVoteIsNotSynced(t *testing.T) {
 		Voter: register.Voter{Node: n.ID, Disk: n.Disk.Number}}
 	message := env.Message{Kind: env.MsgRegister, Cluster: sim.ClusterID, Epoch: 1, ID: 5, Body: request.AppendTo(nil)}
 	effects := n.Core.Step(n.Instant(), env.Event{Kind: env.EventMessage, From: "n2", Message: message.AppendTo(nil)})
-	i := slices.IndexFunc(effects, func(f env.Effect) bool { return f.Work != nil && f.Work.Kind == replica.WorkVote })
+	i := slices.IndexFunc(effects, func(f env.Effect) bool { return f.Work != nil && f.Work.Job == replica.JobVote })
 	if i < 0 {
 		t.Fatal("the node does not vote")
 	}
