@@ -160,7 +160,7 @@ func (c *chart) draw(name, class string, dots []dot, area bool) {
 // percentileChart plots the latency distribution of each kind of operation. Each step on the x-axis
 // adds a nine to the percentile (90, 99, 99.9), which makes the tail readable.
 func percentileChart(r *Result) chart {
-	c := newChart("Latency by percentile", r.Loop())
+	c := newChart("Latency by percentile", r.loop())
 	lo := math.Inf(1)
 	hi := 0.0
 	nines := 1.0

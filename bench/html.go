@@ -85,7 +85,7 @@ func (r *Result) facts() []Stat {
 	facts := []Stat{
 		{"Target", r.Target},
 		{"Data", r.data()},
-		{"Loop", r.Loop()},
+		{"Loop", r.loop()},
 		{"Workers", count(float64(r.Workers))},
 		{"Measured", duration(1e6 * r.Seconds)},
 		{"Seed", fmt.Sprint(r.Seed)},

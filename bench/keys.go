@@ -5,11 +5,11 @@ import (
 	"math/bits"
 )
 
-// Limits of a key space. A key shorter than MinKeyBytes has too few digits for a useful key count.
+// Limits of a key space. A key shorter than minKeyBytes has too few digits for a useful key count.
 const (
 	DefaultKeyBytes = 16
-	MinKeyBytes     = 8
-	MaxKeyBytes     = 64 << 10
+	minKeyBytes     = 8
+	maxKeyBytes     = 64 << 10
 )
 
 // Each key that is loaded before a run begins a slot of 16 adjacent positions, its layers. The
@@ -42,9 +42,9 @@ type Keyspace struct {
 // NewKeyspace returns a key space with the given number of loaded keys, each keyBytes long. The
 // seed determines the shuffled order.
 func NewKeyspace(keys uint64, keyBytes int, seed uint64) (*Keyspace, error) {
-	if keyBytes < MinKeyBytes || keyBytes > MaxKeyBytes {
+	if keyBytes < minKeyBytes || keyBytes > maxKeyBytes {
 		return nil, fmt.Errorf("key size %d is out of range: must be %d to %d bytes",
-			keyBytes, MinKeyBytes, MaxKeyBytes)
+			keyBytes, minKeyBytes, maxKeyBytes)
 	}
 	digits := min(keyBytes, 16)
 	maxKeys := uint64(1) << (4 * (digits - 1))
@@ -64,9 +64,9 @@ func (s *Keyspace) Shuffled(i uint64) Number { return s.Loaded(s.order.At(i)) }
 // Missing returns the Number of a key that no run writes, right after loaded key i.
 func (s *Keyspace) Missing(i uint64) Number { return Number(i*layerCount + layerMissing) }
 
-// Inserted returns the Number of the j-th key beyond the loaded ones. They fall between the loaded
+// inserted returns the Number of the j-th key beyond the loaded ones. They fall between the loaded
 // keys in random order, as the hashed keys of YCSB do; after 14 times the loaded count they repeat.
-func (s *Keyspace) Inserted(j uint64) Number {
+func (s *Keyspace) inserted(j uint64) Number {
 	layer := layerInserted + j/s.keys%(layerMissing-layerInserted)
 	return Number(s.order.At(j%s.keys)*layerCount + layer)
 }

@@ -57,7 +57,7 @@ func TestKeyspaceBounds(t *testing.T) {
 		ok   bool
 	}{
 		{1, 8, true}, {1 << 28, 8, true}, {1<<28 + 1, 8, false}, {1 << 60, 16, true},
-		{1<<60 + 1, 16, false}, {0, 16, false}, {5, 7, false}, {5, MaxKeyBytes + 1, false},
+		{1<<60 + 1, 16, false}, {0, 16, false}, {5, 7, false}, {5, maxKeyBytes + 1, false},
 	} {
 		if _, err := NewKeyspace(c.keys, c.size, 1); (err == nil) != c.ok {
 			t.Errorf("%d keys of %d bytes: %v", c.keys, c.size, err)
@@ -125,7 +125,7 @@ func TestInsertedKeysAreNew(t *testing.T) {
 		seen[s.Loaded(i)], seen[s.Missing(i)] = true, true
 	}
 	for j := range uint64(14 * keys) {
-		n := s.Inserted(j)
+		n := s.inserted(j)
 		if seen[n] || n.Slot() >= keys {
 			t.Fatalf("insert %d gives key %x, taken or out of the space", j, n)
 		}

@@ -52,7 +52,7 @@ func (r *Result) setting() string {
 
 	add("%s", r.data())
 	add("%d %s", r.Workers, plural(r.Workers, "worker"))
-	add("%s", r.Loop())
+	add("%s", r.loop())
 	if r.Verified {
 		add("verified")
 	}

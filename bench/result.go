@@ -99,8 +99,8 @@ type Interval struct {
 	MaxMicros    float64 `json:"max_us"`
 }
 
-// Loop describes how operations were scheduled, which determines what the latencies measure.
-func (r *Result) Loop() string {
+// loop describes how operations were scheduled, which determines what the latencies measure.
+func (r *Result) loop() string {
 	if r.Rate > 0 {
 		return fmt.Sprintf("open loop at %s/s, response time", count(r.Rate))
 	}

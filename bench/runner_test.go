@@ -84,8 +84,8 @@ func TestClosedLoopSeesServiceTime(t *testing.T) {
 			t.Errorf("%d operations, p99 %v, max %v", o.Ops, duration(o.P99Micros),
 				duration(o.MaxMicros))
 		}
-		if !strings.Contains(r.Loop(), "service time") {
-			t.Errorf("labelled %q", r.Loop())
+		if !strings.Contains(r.loop(), "service time") {
+			t.Errorf("labelled %q", r.loop())
 		}
 	})
 }
@@ -337,7 +337,7 @@ func TestInvalidSpecs(t *testing.T) {
 	for want, s := range map[string]Spec{
 		"unknown workload":     {Workload: "readrandm", Keys: 1},
 		"key count 0":          {Workload: "readrandom"},
-		"value size":           {Workload: "readrandom", Keys: 1, ValueBytes: MaxValueBytes + 1},
+		"value size":           {Workload: "readrandom", Keys: 1, ValueBytes: maxValueBytes + 1},
 		"worker count":         {Workload: "readrandom", Keys: 1, Workers: -1},
 		"rate":                 {Workload: "readrandom", Keys: 1, Rate: -1},
 		"read ratio":           {Workload: "mixed", Keys: 1, ReadRatio: 1.5},

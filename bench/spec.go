@@ -8,8 +8,8 @@ import (
 
 // Limits of a run. They bound the resources that the runner itself uses.
 const (
-	MaxValueBytes = 8 << 20
-	MaxWorkers    = 1 << 14
+	maxValueBytes = 8 << 20
+	maxWorkers    = 1 << 14
 )
 
 // Spec configures a run. Workload and Keys are required; all other fields have defaults.
@@ -87,11 +87,11 @@ func orDefault[T comparable](v, def T) T {
 
 func (s *Spec) check() error {
 	switch {
-	case s.ValueBytes > MaxValueBytes:
+	case s.ValueBytes > maxValueBytes:
 		return fmt.Errorf("value size %d is out of range: must be 0 to %d bytes",
-			s.ValueBytes, MaxValueBytes)
-	case s.Workers < 0 || s.Workers > MaxWorkers:
-		return fmt.Errorf("worker count %d is out of range: must be 1 to %d", s.Workers, MaxWorkers)
+			s.ValueBytes, maxValueBytes)
+	case s.Workers < 0 || s.Workers > maxWorkers:
+		return fmt.Errorf("worker count %d is out of range: must be 1 to %d", s.Workers, maxWorkers)
 	case s.Rate < 0 || math.IsNaN(s.Rate) || s.Rate > 1e9:
 		return fmt.Errorf("rate %v is out of range: must be 0 to 1e9 per second", s.Rate)
 	case s.ReadRatio > 1 || math.IsNaN(s.ReadRatio):

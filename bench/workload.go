@@ -234,7 +234,7 @@ func (c *chooser) place(i uint64) Number {
 	if i < c.space.keys {
 		return c.space.Shuffled(i)
 	}
-	return c.space.Inserted(i - c.space.keys)
+	return c.space.inserted(i - c.space.keys)
 }
 
 // nearestOwned returns a key near n in this worker's shard. Each key must have a single writer, so

@@ -8,11 +8,11 @@ import (
 	"kvd/sstable"
 )
 
-// Purge is the Reason of a job that rewrites one table within its level. The engine purges tables
+// purge is the Reason of a job that rewrites one table within its level. The engine purges tables
 // when the disk has no space for an ordinary job. It sets Env.Obsolete, so that the job also drops
 // the entries that other tables have superseded. The job thus reclaims the garbage of its table,
 // and needs space only for the entries that remain.
-const Purge = "purge"
+const purge = "purge"
 
 // InPlace returns the job that purges m, whatever the value of Limits.FreeSpace. The step is Ready
 // if there is a job, Blocked if it must wait for another, and Done if m is no longer in the tree.
@@ -24,7 +24,7 @@ func (p *Picker) InPlace(l *Levels, m *sstable.Meta, o *Limits) (Job, Step) {
 		sizes := p.sizes.update(l)
 		t := p.config.Targets(&sizes)
 		j := makeJob(l, p.config, &t, level, level, []*sstable.Meta{m}, nil)
-		j.Reason = Purge
+		j.Reason = purge
 		if o.isBlocked(&j) {
 			return Job{}, Blocked
 		}

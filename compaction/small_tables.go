@@ -67,7 +67,7 @@ func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, 
 // rewriting much of the base level for every few small tables.
 func (p *Picker) pickIntraL0(l *Levels, t *Targets, o *Limits) (Job, bool) {
 	// The join takes at most a quarter of the free space, because that space must also suffice to
-	// rewrite the result later; see Purge.
+	// rewrite the result later; see purge.
 	r := joinLimits{
 		maxBytes:    min(t.Bytes[0], o.freeSpace()/4),
 		jobOverhead: p.config.TableBytes / 64,

@@ -79,7 +79,7 @@ func (v *ValueFiles) mostGarbage(o *Limits) []*sstable.Meta {
 		if m.Bytes > o.freeSpace() {
 			// A job is assumed to need as much space as its inputs, so this file is skipped. If it
 			// has garbage, LacksSpace tells the engine so. The engine can then purge the file, that
-			// is, rewrite it alone, with space only for its live values; see [Purge].
+			// is, rewrite it alone, with space only for its live values; see purge.
 			o.LacksSpace = o.LacksSpace || v.Garbage[i] > 0
 			continue
 		}

@@ -312,9 +312,9 @@ func TestBadServer(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer client.Close()
-			var fe *FrameError
+			var fe *frameError
 			_, err = client.Call(t.Context(), []byte("x"), nil)
-			if !errors.As(err, &fe) || fe.Reason != c.want || errors.Is(err, ErrInDoubt) != c.greets {
+			if !errors.As(err, &fe) || fe.reason != c.want || errors.Is(err, ErrInDoubt) != c.greets {
 				t.Errorf("the call: %v", err)
 			}
 			var ae *quic.ApplicationError

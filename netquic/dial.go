@@ -207,7 +207,7 @@ func isFinal(err error) bool {
 	var mismatch *PinMismatchError
 	var unknown *UnknownServerError
 	var cert *CertError
-	var frame *FrameError
+	var frame *frameError
 	var login *LoginError
 	return errors.As(err, &mismatch) || errors.As(err, &unknown) || errors.As(err, &cert) ||
 		errors.As(err, &frame) || errors.As(err, &login) || errors.Is(err, ErrCertRefused) ||

@@ -198,7 +198,7 @@ func (stream *serverStream) checkPartial() error {
 	if err := stream.login(frame{}); err != nil || !stream.conn.isAnonymous() {
 		return err
 	}
-	return &FrameError{ReasonFrameTooLong, "a request of this size requires authentication"}
+	return &frameError{ReasonFrameTooLong, "a request of this size requires authentication"}
 }
 
 // evictAnonymous closes the oldest anonymous connections that exceed their share. Refusing the

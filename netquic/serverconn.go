@@ -254,9 +254,9 @@ func (stream *serverStream) read() {
 		now := time.Now()
 		stream.conn.lastActive.Store(now.UnixNano())
 		if err := stream.handleBatch(now); err != nil {
-			var fe *FrameError
+			var fe *frameError
 			if errors.As(err, &fe) {
-				stream.conn.close(fe.Reason, fe.Detail)
+				stream.conn.close(fe.reason, fe.detail)
 			} else {
 				// The login has failed. Its refusal is delayed, and that happens outside
 				// handleBatch so that Shutdown does not wait for it.
@@ -292,7 +292,7 @@ func (stream *serverStream) handleReadError(err error) {
 const maxBatchDelay = 200 * time.Microsecond
 
 // handleBatch handles all complete frames in the read buffer. It queues the immediate responses
-// together, and passes the deferred ones to the settler. It returns a *FrameError or the error of
+// together, and passes the deferred ones to the settler. It returns a *frameError or the error of
 // the login.
 func (stream *serverStream) handleBatch(now time.Time) error {
 	s := stream.conn.server

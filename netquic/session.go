@@ -504,13 +504,13 @@ func (stream *clientStream) deliver(f frame) {
 // handleReadError handles the end of the stream. A clean EOF means that the server is shutting down
 // and has executed none of the requests that have no response.
 func (stream *clientStream) handleReadError(err error) {
-	var fe *FrameError
+	var fe *frameError
 	switch {
 	case errors.As(err, &fe):
-		stream.session.close(fe.Reason, fe.Detail, err)
+		stream.session.close(fe.reason, fe.detail, err)
 	case errors.Is(err, io.EOF) && stream.in.partial() > 0:
 		stream.session.close(ReasonTruncated, ReasonTruncated.String(),
-			&FrameError{ReasonTruncated, "the stream ended inside a frame"})
+			&frameError{ReasonTruncated, "the stream ended inside a frame"})
 	case errors.Is(err, io.EOF):
 		stream.session.drain()
 		stream.fail(errDraining, true) // none of its calls was executed

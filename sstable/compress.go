@@ -59,7 +59,7 @@ func (c *compressor) isWorthwhile(size, bodyBytes int) bool {
 func parseZstdHeader(p []byte) (header, body int) {
 	size, n := uvarint(p)
 	length, m := uvarint(p[n:])
-	if n == 0 || m == 0 || size > MaxBlockBytes || length > size {
+	if n == 0 || m == 0 || size > maxBlockBytes || length > size {
 		return 0, 0
 	}
 	return n + m, int(length)
@@ -72,7 +72,7 @@ func unpackedBytes(stored []byte) int {
 		return 0
 	}
 	size, _ := uvarint(stored)
-	if size > MaxBlockBytes {
+	if size > maxBlockBytes {
 		return 0
 	}
 	return int(size)
@@ -95,7 +95,7 @@ func (c *Cache) decompress(dst []byte, kind byte, payload []byte) []byte {
 	if !ok {
 		// Only invalid options cause an error. Without a stream, a decoder needs no Close.
 		decoder, _ = zstd.NewReader(nil, zstd.WithDecoderConcurrency(1),
-			zstd.WithDecoderMaxMemory(MaxBlockBytes), zstd.WithDecodeAllCapLimit(true))
+			zstd.WithDecoderMaxMemory(maxBlockBytes), zstd.WithDecodeAllCapLimit(true))
 	}
 	defer c.decoders.Put(decoder)
 

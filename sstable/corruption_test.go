@@ -240,7 +240,7 @@ func TestFailuresNamesEveryBadBlock(t *testing.T) {
 func TestCompressedBomb(t *testing.T) {
 	m := build(t, WriterOptions{}, goldenEntries)
 	rd := open(t, m, nil)
-	stored := binary.AppendUvarint(nil, MaxBlockBytes+1)
+	stored := binary.AppendUvarint(nil, maxBlockBytes+1)
 	stored = append(append(stored, m.data[:20]...), blockSnappy)
 	stored = binary.LittleEndian.AppendUint32(stored, uint32(checksum(stored, testUID, 0)))
 	var s scratch
@@ -263,7 +263,7 @@ func TestMalformedBlockIsCorruption(t *testing.T) {
 		reason  string
 	}{
 		"unknown type":      {blockZstd + 1, packed, "unknown block type"},
-		"huge size":         {blockZstd, zstdPayload(plain, MaxBlockBytes+1), "invalid length"},
+		"huge size":         {blockZstd, zstdPayload(plain, maxBlockBytes+1), "invalid length"},
 		"size too small":    {blockZstd, zstdPayload(plain, len(plain)-1), "malformed compressed"},
 		"size too large":    {blockZstd, zstdPayload(plain, len(plain)+1), "malformed compressed"},
 		"truncated frame":   {blockZstd, packed[:len(packed)-1], "malformed compressed"},

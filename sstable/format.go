@@ -15,8 +15,8 @@ import (
 // Limits of the format. A Writer rejects larger data, and a Reader never allocates more.
 const (
 	MaxKeyBytes        = kv.MaxKeyBytes + kv.KeyExtra                   // a user key
-	MaxEntryBytes      = kv.MaxValueBytes + kv.ValueExtra + MaxKeyBytes // user key and value
-	MaxBlockBytes      = 16 << 20                                       // uncompressed
+	maxEntryBytes      = kv.MaxValueBytes + kv.ValueExtra + MaxKeyBytes // user key and value
+	maxBlockBytes      = 16 << 20                                       // uncompressed
 	maxTargetBytes     = 1 << 20                                        // see WriterOptions
 	maxPropertiesBytes = 4 * MaxKeyBytes                                // two keys and some numbers
 )
@@ -38,14 +38,14 @@ const (
 )
 
 var (
-	// ErrOrder is wrapped by Writer.Add when a key does not come after the one before it.
-	ErrOrder = errors.New("SSTable key out of order")
-	// ErrEmpty is returned by Writer.Finish when nothing was added.
-	ErrEmpty = errors.New("SSTable has no entries")
-	// ErrTooLarge is wrapped by Writer.Add for an entry over MaxKeyBytes or MaxEntryBytes.
-	ErrTooLarge = errors.New("SSTable entry too large")
-	// ErrClosed is returned by a Writer that is used after Finish.
-	ErrClosed = errors.New("SSTable writer is already finished")
+	// errOrder is wrapped by Writer.Add when a key does not come after the one before it.
+	errOrder = errors.New("SSTable key out of order")
+	// errEmpty is returned by Writer.Finish when nothing was added.
+	errEmpty = errors.New("SSTable has no entries")
+	// errTooLarge is wrapped by Writer.Add for an entry over MaxKeyBytes or maxEntryBytes.
+	errTooLarge = errors.New("SSTable entry too large")
+	// errClosed is returned by a Writer that is used after Finish.
+	errClosed = errors.New("SSTable writer is already finished")
 )
 
 // ID names a table: the number in its file name and the random identity written in its footer.

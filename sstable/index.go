@@ -280,7 +280,7 @@ func decodeIndex(p []byte) (x index, reason string) {
 			return x, "invalid separator in index"
 		}
 		// The stored length is that after compression, so it may be less than a block header.
-		if length <= blockHeaderBytes/2 || length > MaxBlockBytes+trailerBytes {
+		if length <= blockHeaderBytes/2 || length > maxBlockBytes+trailerBytes {
 			return x, "invalid block length in index"
 		}
 

@@ -63,7 +63,7 @@ func (s *Salvager) endsInSnappyBlock(size int64) bool {
 		return false
 	}
 	decoded, used := uvarint(p)
-	if used == 0 || decoded > MaxBlockBytes ||
+	if used == 0 || decoded > maxBlockBytes ||
 		size >= int64(snappy.MaxEncodedLen(int(decoded)))+trailerBytes {
 		return false
 	}

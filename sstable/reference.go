@@ -19,7 +19,7 @@ func AppendReference(dst []byte, valueBytes int) []byte {
 // its stored value is malformed.
 func ReferencedBytes(stored []byte) int {
 	length, n := uvarint(stored)
-	if n != len(stored) || length > MaxEntryBytes {
+	if n != len(stored) || length > maxEntryBytes {
 		return 0
 	}
 	return int(length)

@@ -10,13 +10,13 @@ import (
 var referenceEntries = []entry{
 	{MakeKey([]byte("apple"), 9, KindReference), AppendReference(nil, 3000)},
 	{MakeKey([]byte("apple"), 5, KindPut), []byte("inline")},
-	{MakeKey([]byte("apricot"), 7, KindReference), AppendReference(nil, MaxEntryBytes)},
+	{MakeKey([]byte("apricot"), 7, KindReference), AppendReference(nil, maxEntryBytes)},
 }
 
 func TestReferencesAreStoredAndCounted(t *testing.T) {
 	r := open(t, build(t, WriterOptions{}, referenceEntries), nil)
 	checkGets(t, r, referenceEntries)
-	if err := r.Verify(); err != nil || r.Properties().ReferencedBytes != 3000+MaxEntryBytes {
+	if err := r.Verify(); err != nil || r.Properties().ReferencedBytes != 3000+maxEntryBytes {
 		t.Errorf("%+v, %v", r.Properties(), err)
 	}
 	r.props.ReferencedBytes++
@@ -26,7 +26,7 @@ func TestReferencesAreStoredAndCounted(t *testing.T) {
 }
 
 func TestWriterRejectsMalformedReferences(t *testing.T) {
-	for _, stored := range [][]byte{nil, {0}, {0x80}, {1, 1}, AppendReference(nil, MaxEntryBytes+1)} {
+	for _, stored := range [][]byte{nil, {0}, {0x80}, {1, 1}, AppendReference(nil, maxEntryBytes+1)} {
 		if NewWriter(io.Discard, WriterOptions{}).Add(referenceEntries[0].key, stored) == nil {
 			t.Errorf("the reference %x is accepted", stored)
 		}

@@ -141,7 +141,7 @@ func (s *Salvager) rawLength(off, end int64) int64 {
 	if width == 4 {
 		n = int64(binary.LittleEndian.Uint32(p))
 	}
-	if n <= last || n > MaxBlockBytes {
+	if n <= last || n > maxBlockBytes {
 		return 0
 	}
 	return n + trailerBytes
@@ -156,7 +156,7 @@ func lastEndAt(p []byte) (at int64, width int) {
 	flags := p[6]
 	// An entry takes at least four bytes. Byte 7 is always zero, and byte 15 is the top byte of a
 	// sequence number, which has only 56 bits.
-	if n == 0 || n > MaxBlockBytes/4 || flags > offsetsWide || p[7] != 0 || p[15] != 0 {
+	if n == 0 || n > maxBlockBytes/4 || flags > offsetsWide || p[7] != 0 || p[15] != 0 {
 		return 0, 0
 	}
 	width = 2
@@ -192,7 +192,7 @@ func (s *Salvager) snappyLength(off, end int64) int64 {
 	}
 
 	size, used := uvarint(p)
-	if used == 0 || size < blockHeaderBytes || size > MaxBlockBytes || used == len(p) ||
+	if used == 0 || size < blockHeaderBytes || size > maxBlockBytes || used == len(p) ||
 		p[used]&3 != 0 {
 		return 0 // a stream must start with a literal
 	}

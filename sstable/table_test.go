@@ -79,12 +79,12 @@ func TestWriterRejectsInvalidInput(t *testing.T) {
 		value  []byte
 		want   error
 	}{
-		{"same", k("a", 1), k("a", 1), nil, ErrOrder},
-		{"newer version", k("a", 1), k("a", 2), nil, ErrOrder},
-		{"smaller", k("b", 1), k("a", 1), nil, ErrOrder},
-		{"prefix", k("ab", 1), k("a", 1), nil, ErrOrder},
-		{"long key", k("a", 1), Key{make([]byte, MaxKeyBytes+1), 1}, nil, ErrTooLarge},
-		{"long value", k("a", 1), k("b", 1), make([]byte, MaxEntryBytes), ErrTooLarge},
+		{"same", k("a", 1), k("a", 1), nil, errOrder},
+		{"newer version", k("a", 1), k("a", 2), nil, errOrder},
+		{"smaller", k("b", 1), k("a", 1), nil, errOrder},
+		{"prefix", k("ab", 1), k("a", 1), nil, errOrder},
+		{"long key", k("a", 1), Key{make([]byte, MaxKeyBytes+1), 1}, nil, errTooLarge},
+		{"long value", k("a", 1), k("b", 1), make([]byte, maxEntryBytes), errTooLarge},
 		{"kind", k("a", 1), MakeKey([]byte("b"), 1, 2), nil, nil},
 	} {
 		w := NewWriter(io.Discard, WriterOptions{Num: 1, UID: 1})
@@ -100,7 +100,7 @@ func TestWriterRejectsInvalidInput(t *testing.T) {
 		}
 	}
 	w := NewWriter(io.Discard, WriterOptions{})
-	if _, err := w.Finish(); err != ErrEmpty {
+	if _, err := w.Finish(); err != errEmpty {
 		t.Errorf("empty: %v", err)
 	}
 	w.Reset(io.Discard, WriterOptions{})
@@ -108,7 +108,7 @@ func TestWriterRejectsInvalidInput(t *testing.T) {
 	if _, err := w.Finish(); err != nil {
 		t.Error(err)
 	}
-	if err := w.Add(k("b", 1), nil); err != ErrClosed {
+	if err := w.Add(k("b", 1), nil); err != errClosed {
 		t.Errorf("after Finish: %v", err)
 	}
 }

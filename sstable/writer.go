@@ -278,9 +278,9 @@ func (w *Writer) Clear(seq Seq) { w.props.Cleared = seq }
 // check rejects an entry that would violate the format. shared is the length of the prefix shared
 // with the previous user key, and isNewKey reports whether the two keys differ.
 func (w *Writer) check(k Key, value []byte, shared int, isNewKey bool) error {
-	if len(k.User) > MaxKeyBytes || len(value) > MaxEntryBytes-len(k.User) {
+	if len(k.User) > MaxKeyBytes || len(value) > maxEntryBytes-len(k.User) {
 		return fmt.Errorf("%w: key of %d and value of %d bytes",
-			ErrTooLarge, len(k.User), len(value))
+			errTooLarge, len(k.User), len(value))
 	}
 	if !isValidEntry(k.Kind(), value) {
 		return fmt.Errorf("add SSTable entry: unknown or malformed %v", k.Kind())
@@ -297,7 +297,7 @@ func (w *Writer) check(k Key, value []byte, shared int, isNewKey bool) error {
 		isOrdered = extendsLast || (shared < len(k.User) && w.lastKey[shared] < k.User[shared])
 	}
 	if !isOrdered {
-		return fmt.Errorf("%w: %v after %v", ErrOrder, k, Key{w.lastKey, w.lastTrailer})
+		return fmt.Errorf("%w: %v after %v", errOrder, k, Key{w.lastKey, w.lastTrailer})
 	}
 	return nil
 }
@@ -385,7 +385,7 @@ func (w *Writer) EstimatedBytes() uint64 {
 // Writer. It neither syncs nor closes the underlying writer.
 func (w *Writer) Finish() (Meta, error) {
 	if w.err == nil && w.props.Entries == 0 {
-		w.err = ErrEmpty
+		w.err = errEmpty
 	}
 	if w.err != nil {
 		return Meta{}, w.err
@@ -397,7 +397,7 @@ func (w *Writer) Finish() (Meta, error) {
 		}
 	}
 	if w.index.tooLarge() {
-		w.err = fmt.Errorf("%w: index over 4 GiB", ErrTooLarge)
+		w.err = fmt.Errorf("%w: index over 4 GiB", errTooLarge)
 		return Meta{}, w.err
 	}
 
@@ -431,7 +431,7 @@ func (w *Writer) Finish() (Meta, error) {
 	}
 
 	w.props.Bytes = foot.fileBytes
-	w.err = ErrClosed
+	w.err = errClosed
 	return w.props.Meta, nil
 }
 

@@ -26,9 +26,9 @@ const (
 	frameAlign       = 8
 )
 
-// MaxFrame is the maximum payload of a frame in bytes. A record and its length prefix must fit in
+// maxFrame is the maximum payload of a frame in bytes. A record and its length prefix must fit in
 // one frame. The limit is part of the format: a reader treats a larger length as corruption.
-const MaxFrame = 1 << 30
+const maxFrame = 1 << 30
 
 // frameHeader is the decoded header of a frame.
 type frameHeader struct {

@@ -2,8 +2,8 @@ package wal
 
 import "math/bits"
 
-// GroupBuckets is the number of buckets of Metrics.Groups.
-const GroupBuckets = 16
+// groupBuckets is the number of buckets of Metrics.Groups.
+const groupBuckets = 16
 
 // Metrics is a snapshot of a writer's counters, all since NewWriter.
 type Metrics struct {
@@ -15,11 +15,11 @@ type Metrics struct {
 
 	// Groups is a histogram of the records made durable per sync. Bucket i counts syncs of
 	// [2^(i-1), 2^i) records. Bucket 0 counts empty syncs, and the last bucket has no upper bound.
-	Groups [GroupBuckets]uint64
+	Groups [groupBuckets]uint64
 }
 
 func (m *Metrics) countGroup(records uint64) {
-	m.Groups[min(bits.Len64(records), GroupBuckets-1)]++
+	m.Groups[min(bits.Len64(records), groupBuckets-1)]++
 }
 
 // Metrics returns a snapshot of the counters. Safe for concurrent use.

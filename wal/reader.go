@@ -138,7 +138,7 @@ func (r *Reader) Next() bool {
 
 // fits reports whether h could be the header of a frame at off.
 func (r *Reader) fits(h frameHeader, off int64) bool {
-	return h.payload <= MaxFrame && h.bytes() <= r.seg.Size-off && h.hasValidPositions()
+	return h.payload <= maxFrame && h.bytes() <= r.seg.Size-off && h.hasValidPositions()
 }
 
 // hasValidPositions reports whether a Writer could have produced the positions in h: only earlier

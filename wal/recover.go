@@ -225,7 +225,7 @@ func (c *recovery) countTornFrame() error {
 		return err
 	}
 	h := parseFrameHeader(p)
-	if h.pos == c.pos && h.durable <= c.pos && h.payload > 0 && h.payload <= MaxFrame {
+	if h.pos == c.pos && h.durable <= c.pos && h.payload > 0 && h.payload <= maxFrame {
 		c.res.Torn = true
 		c.res.Dropped += h.payload
 	}

@@ -12,7 +12,7 @@ import (
 var ErrClosed = errors.New("log writer is closed")
 
 // errRecordSize is the permanent error after an Append of a record that does not fit in a frame.
-var errRecordSize = fmt.Errorf("log record exceeds %d bytes", MaxFrame)
+var errRecordSize = fmt.Errorf("log record exceeds %d bytes", maxFrame)
 
 const (
 	// bufferBytes is the initial capacity of a buffer. The capacity is also limited to
@@ -159,7 +159,7 @@ func (w *Writer) newBuffer() []byte { return make([]byte, frameHeadroom, w.buffe
 // Append buffers a copy of rec, and returns the position after it for use with Write or Sync. The
 // record is atomic: recovery returns all of it or none. Append never waits for I/O.
 //
-// A record that exceeds MaxFrame, including its length prefix, fails the whole Writer permanently.
+// A record that exceeds maxFrame, including its length prefix, fails the whole Writer permanently.
 // If the Writer has failed, for that or any other reason, Append returns NoPos. Write and Sync of a
 // failed Writer return its error for NoPos, so the caller need not check the result of Append.
 func (w *Writer) Append(rec []byte) Pos {
@@ -174,7 +174,7 @@ func (w *Writer) Append(rec []byte) Pos {
 	// A record is never split. If it does not fit in the current frame, it starts the next one.
 	buffered := len(w.buf) - frameHeadroom
 	isFrameFull := buffered > 0 && buffered+size > targetFrameBytes
-	if isFrameFull || size > MaxFrame {
+	if isFrameFull || size > maxFrame {
 		if ok := w.startFrameLocked(size); !ok {
 			w.mu.Unlock()
 			return NoPos
@@ -208,7 +208,7 @@ func (w *Writer) Append(rec []byte) Pos {
 // startFrameLocked queues the current buffer, and starts a new frame for a record of size bytes. If
 // no frame can hold such a record, it fails the Writer and returns false.
 func (w *Writer) startFrameLocked(size int) bool {
-	if size > MaxFrame {
+	if size > maxFrame {
 		w.failLocked(errRecordSize)
 		return false
 	}

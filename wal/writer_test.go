@@ -238,7 +238,7 @@ func TestRelease(t *testing.T) {
 	}
 }
 
-// Frames are cut so that none exceeds MaxFrame, and a record no frame can hold fails the writer.
+// Frames are cut so that none exceeds maxFrame, and a record no frame can hold fails the writer.
 func TestCutFrame(t *testing.T) {
 	h := Header{Segment: 1}
 	f := newFake(t, h, nil)
@@ -255,12 +255,12 @@ func TestCutFrame(t *testing.T) {
 		t.Fatalf("%q, %v", recs, err)
 	}
 	w.mu.Lock()
-	w.startFrameLocked(MaxFrame + 1)
+	w.startFrameLocked(maxFrame + 1)
 	w.mu.Unlock()
 	if !errors.Is(w.Write(NoPos), errRecordSize) {
 		t.Fatal(w.Err())
 	}
-	if n := recordBytes(MaxFrame); n != MaxFrame+5 {
+	if n := recordBytes(maxFrame); n != maxFrame+5 {
 		t.Fatalf("%d", n)
 	}
 }

@@ -36,8 +36,8 @@ func OpenKVD(scale int) (_ *KVD, err error) {
 	return k, err
 }
 
-// Reopen closes and opens the database, as the next run of a program does.
-func (k *KVD) Reopen() (err error) {
+// reopen closes and opens the database, as the next run of a program does.
+func (k *KVD) reopen() (err error) {
 	if err := k.Close(); err != nil {
 		return err
 	}

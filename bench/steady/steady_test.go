@@ -50,7 +50,7 @@ func measure(t *testing.T, run Run, reopens bool) (r Result) {
 		}
 		defer engine.Close()
 		if reopens {
-			run.Reopen = engine.Reopen
+			run.Reopen = engine.reopen
 		}
 		if r, err = run.Measure(engine); err != nil {
 			t.Fatal(err)

@@ -93,9 +93,9 @@ func (p *Policy) Apply(c Change) (*Policy, error) {
 	if err := next.index(); err != nil {
 		return nil, err
 	}
-	if n := next.encodedBytes(); n > MaxPolicyBytes {
+	if n := next.encodedBytes(); n > maxPolicyBytes {
 		return nil, refuse("the users and their grants would take %d bytes, and the limit is %d; "+
-			"remove users or grants first", n, MaxPolicyBytes)
+			"remove users or grants first", n, maxPolicyBytes)
 	}
 	return next, nil
 }
@@ -128,8 +128,8 @@ func (c *Change) checkFields() error {
 	if !argumentsFit {
 		return refuse("the change %q lacks an argument, or has one that does not apply", c.Do)
 	}
-	if c.Overlap < 0 || c.Overlap > MaxOverlap {
-		return refuse("the overlap must be between 0 and %d days", MaxOverlap/(24*time.Hour))
+	if c.Overlap < 0 || c.Overlap > maxOverlap {
+		return refuse("the overlap must be between 0 and %d days", maxOverlap/(24*time.Hour))
 	}
 	if needsName {
 		return CheckName(c.Name)

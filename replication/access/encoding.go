@@ -40,7 +40,7 @@ func (p *Policy) Encode() []byte {
 	return b
 }
 
-// encodedBytes is the size that counts against MaxPolicyBytes: that of the encoding with the
+// encodedBytes is the size that counts against maxPolicyBytes: that of the encoding with the
 // longest possible version number. Every change increases the version, so with the actual number
 // even a removal could exceed the limit.
 func (p *Policy) encodedBytes() int {
@@ -80,7 +80,7 @@ func (u *user) appendTo(b []byte) []byte {
 
 // DecodePolicy decodes and validates the result of [Policy.Encode]. It does not retain b.
 func DecodePolicy(b []byte) (*Policy, error) {
-	if len(b) > MaxPolicyBytes {
+	if len(b) > maxPolicyBytes {
 		return nil, fmt.Errorf("invalid user policy: %d bytes exceed the limit", len(b))
 	}
 

@@ -126,7 +126,7 @@ func (g *Guard) loginFailed(protocol, addr, user string, reason error) time.Dura
 
 	attrs := []any{"protocol", protocol, "address", addr}
 	if user != "" {
-		attrs = append(attrs, "user", user[:min(len(user), MaxNameBytes)])
+		attrs = append(attrs, "user", user[:min(len(user), maxNameBytes)])
 	}
 	if reason != nil {
 		attrs = append(attrs, "reason", reason.Error())

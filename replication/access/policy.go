@@ -8,13 +8,13 @@ import (
 
 // Limits of a Policy. They are part of the stored format.
 const (
-	MaxNameBytes   = 64      // of a user name, as of the common name of a certificate
+	maxNameBytes   = 64      // of a user name, as of the common name of a certificate
 	MaxPrefixBytes = 512     // of the prefix of a grant
 	MaxGrants      = 256     // per user
 	MaxUsers       = 50_000  // per Policy
-	MaxPolicyBytes = 4 << 20 // of an encoded Policy
-	// MaxOverlap limits how long the previous token stays valid after a rotation.
-	MaxOverlap = 90 * 24 * time.Hour
+	maxPolicyBytes = 4 << 20 // of an encoded Policy
+	// maxOverlap limits how long the previous token stays valid after a rotation.
+	maxOverlap = 90 * 24 * time.Hour
 )
 
 // Policy is an immutable set of users, and whether they are enforced. The zero value and nil have
@@ -155,7 +155,7 @@ func CheckName(name string) error {
 	if strings.HasPrefix(name, TokenPrefix) { // it may be a token, so it is not quoted
 		return refuse("a user name must not start with %q, which marks a token", TokenPrefix)
 	}
-	isValid := name != "" && len(name) <= MaxNameBytes
+	isValid := name != "" && len(name) <= maxNameBytes
 	for i := 0; isValid && i < len(name); i++ {
 		c := name[i]
 		isLower := 'a' <= c && c <= 'z'
@@ -166,7 +166,7 @@ func CheckName(name string) error {
 	}
 	if !isValid {
 		return refuse("invalid user name %.80q; use 1 to %d letters, digits and the characters "+
-			"._-@, starting with a letter or digit", name, MaxNameBytes)
+			"._-@, starting with a letter or digit", name, maxNameBytes)
 	}
 	return nil
 }

@@ -165,7 +165,7 @@ func TestInvalidChangesAreRefused(t *testing.T) {
 	for i := range MaxUsers {
 		crowd = append(crowd, NewUser{Name: fmt.Sprintf("u%05d", i)})
 	}
-	for _, u := range crowd[:MaxPolicyBytes/MaxGrants/MaxPrefixBytes] {
+	for _, u := range crowd[:maxPolicyBytes/MaxGrants/MaxPrefixBytes] {
 		large = append(large, NewUser{Name: u.Name, Grants: many[:MaxGrants]})
 	}
 	for want, c := range map[string]Change{
@@ -173,7 +173,7 @@ func TestInvalidChangesAreRefused(t *testing.T) {
 		"lacks an argument":      {Do: GrantRights, Name: "app"},
 		"does not apply":         {Do: RemoveUser, Name: "app", Admin: true},
 		"invalid user name":      add(NewUser{Name: "a b"}),
-		"1 to 64":                add(NewUser{Name: strings.Repeat("a", MaxNameBytes+1)}),
+		"1 to 64":                add(NewUser{Name: strings.Repeat("a", maxNameBytes+1)}),
 		"marks a token":          add(NewUser{Name: secret}),
 		"already exists":         add(NewUser{Name: "new"}, NewUser{Name: "app", Token: other}),
 		"listed twice":           add(NewUser{Name: "new"}, NewUser{Name: "new"}),
@@ -187,7 +187,7 @@ func TestInvalidChangesAreRefused(t *testing.T) {
 		"at most 256 prefixes":   {Do: GrantRights, Name: "app", Grants: many},
 		"the limit of 50000":     add(crowd...),
 		"remove users or grants": add(large...),
-		"90 days":                {Do: RotateToken, Name: "app", Token: other, Overlap: MaxOverlap + 1},
+		"90 days":                {Do: RotateToken, Name: "app", Token: other, Overlap: maxOverlap + 1},
 	} {
 		_, err := p.Apply(c)
 		if _, ok := errors.AsType[*ChangeError](err); !ok || !strings.Contains(err.Error(), want) {

@@ -56,13 +56,13 @@ func (b *Bundle) Equal(other *Bundle) bool {
 
 // ExpiredError reports a chain that is signed by a trusted CA, but has a certificate that is not
 // valid at the time of the verification.
-type ExpiredError struct{ Cert *x509.Certificate }
+type ExpiredError struct{ cert *x509.Certificate }
 
 func (e *ExpiredError) Error() string {
-	period := fmt.Sprintf("valid from %s to %s", e.Cert.NotBefore.Format(time.DateOnly),
-		e.Cert.NotAfter.Format(time.DateOnly))
-	if e.Cert.IsCA {
-		return fmt.Sprintf("the CA certificate %q is %s", e.Cert.Subject.CommonName, period)
+	period := fmt.Sprintf("valid from %s to %s", e.cert.NotBefore.Format(time.DateOnly),
+		e.cert.NotAfter.Format(time.DateOnly))
+	if e.cert.IsCA {
+		return fmt.Sprintf("the CA certificate %q is %s", e.cert.Subject.CommonName, period)
 	}
 	return period
 }

@@ -312,7 +312,7 @@ func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 		isEqual := b.expiries[i].IsZero() &&
 			hasExactly(there[i], []formats.Sibling{{Value: b.values[i]}})
 		if isEqual && (isOnQuorum == nil || isOnQuorum[i]) {
-			im.count(b, i, im.Report.Found)
+			im.count(b, i, im.Report.found)
 			continue
 		}
 		b.keys[kept] = key

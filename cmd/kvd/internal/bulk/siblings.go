@@ -148,7 +148,7 @@ func (l *siblingLoader) count(it formats.Pair, isWritten bool) {
 	if isWritten {
 		l.im.Report.Wrote(key, it.Value)
 	} else {
-		l.im.Report.Found(key, it.Value)
+		l.im.Report.found(key, it.Value)
 	}
 	for _, s := range it.Siblings {
 		l.im.Report.addSiblings(key, [][]byte{s.Value}, isWritten)
@@ -318,7 +318,7 @@ func (r *Report) addSiblings(key []byte, values [][]byte, isWritten bool) {
 	for _, value := range values {
 		sum := pairSum(key, value)
 		r.mu.Lock()
-		r.Sum += sum
+		r.sum += sum
 		if isWritten {
 			r.Bytes += int64(len(value))
 		}

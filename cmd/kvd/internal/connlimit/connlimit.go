@@ -153,8 +153,8 @@ func (p *Pool) releaseIdleLocked(from State, isEnough func() bool) (victims []*S
 	return victims
 }
 
-// AdmitAdmin is Admit for the admin port.
-func (p *Pool) AdmitAdmin(evict func()) (s *Slot, ok bool) {
+// admitAdmin is Admit for the admin port.
+func (p *Pool) admitAdmin(evict func()) (s *Slot, ok bool) {
 	if s, ok = p.Admit(evict); ok {
 		return s, true
 	}

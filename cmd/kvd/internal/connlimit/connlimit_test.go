@@ -49,7 +49,7 @@ func TestClientsCannotTakeTheReserveOfTheAdminPort(t *testing.T) {
 		s.Set(InUse)
 		for round := range 2 {
 			admitted := 0
-			for _, ok := p.AdmitAdmin(func() {}); ok; _, ok = p.AdmitAdmin(func() {}) {
+			for _, ok := p.admitAdmin(func() {}); ok; _, ok = p.admitAdmin(func() {}) {
 				admitted++
 			}
 			time.Sleep(minIdle)

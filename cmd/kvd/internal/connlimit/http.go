@@ -41,7 +41,7 @@ type HTTPListener struct {
 func (l *HTTPListener) Accept() (net.Conn, error) {
 	admit := l.Pool.Admit
 	if l.IsAdmin {
-		admit = l.Pool.AdmitAdmin
+		admit = l.Pool.admitAdmin
 	}
 
 	for {

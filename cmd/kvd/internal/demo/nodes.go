@@ -92,7 +92,7 @@ func (d *demo) change(ctx context.Context, change ring.Change) error {
 
 // startNodesOnce makes one attempt to start the initial nodes on newly chosen ports.
 func (d *demo) startNodesOnce() error {
-	addrs, err := FreePorts(demoNodes)
+	addrs, err := freePorts(demoNodes)
 	if err != nil {
 		return err
 	}
@@ -160,9 +160,9 @@ func (n *demoNode) forget() {
 	n.ringClient = nil
 }
 
-// FreePorts returns n unused UDP addresses on loopback. They are below the ephemeral range, so that
+// freePorts returns n unused UDP addresses on loopback. They are below the ephemeral range, so that
 // a node that is down for a while finds its port still free.
-func FreePorts(n int) (addrs []string, err error) {
+func freePorts(n int) (addrs []string, err error) {
 	const lowest, highest = 20000, 32000
 	for tries := 100 * n; len(addrs) < n; tries-- {
 		c, err := net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1),

@@ -55,7 +55,7 @@ func (d *demo) scaleOut(ctx context.Context) error {
 // join starts a new node and waits until rebalancing is complete.
 func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Duration, error) {
 	start := time.Now()
-	addrs, err := FreePorts(1)
+	addrs, err := freePorts(1)
 	if err != nil {
 		return 0, err
 	}

@@ -21,7 +21,7 @@ type started struct {
 // Dispatch is the part of tcp.Shared.TryServe that follows the parsing of all input. It calls
 // tryNative if the store has native transactions, and otherwise starts the first plain commands.
 func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
-	// Only Serve handles read errors, and admits the first commands of a connection; see Admit.
+	// Only Serve handles read errors, and admits the first commands of a connection; see admit.
 	if p.ReadErr != nil || len(p.Requests) == 0 || !p.IsInUse() {
 		return tcp.Dedicated
 	}
@@ -66,7 +66,7 @@ func (p *Pipeline[R]) Flush() bool {
 		}
 		p.reset()
 	}
-	return p.SendReplies() == nil && len(p.Requests) == 0
+	return p.sendReplies() == nil && len(p.Requests) == 0
 }
 
 // finishStarted writes the replies of the started batch, and removes its commands from Requests.

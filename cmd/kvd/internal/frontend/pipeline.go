@@ -140,7 +140,7 @@ func (p *Pipeline[R]) Serve() (isIdle bool) {
 			p.IsClosing = true
 			p.protocol.ReportReadError(err)
 		}
-		if p.SendReplies() != nil || p.IsClosing {
+		if p.sendReplies() != nil || p.IsClosing {
 			return false
 		}
 	}
@@ -154,7 +154,7 @@ func (p *Pipeline[R]) executeAll() {
 	}
 
 	_ = p.sendIfLarge() // it sets IsClosing
-	if len(p.Requests) > 0 && !p.Admit() {
+	if len(p.Requests) > 0 && !p.admit() {
 		p.IsClosing = true
 	}
 
@@ -174,7 +174,7 @@ func (p *Pipeline[R]) executeAll() {
 	}
 
 	if len(p.Requests) > 0 { // one of them may have authenticated the client
-		p.Admit()
+		p.admit()
 	}
 	p.reset()
 }
@@ -192,11 +192,11 @@ func (p *Pipeline[R]) Shrink() {
 	*p.out = tcp.KeepSmall(*p.out)
 }
 
-// Admit is called when commands have arrived. At the connection limit, the node closes anonymous
-// connections to make room for new ones; see package connlimit. Admit exempts the connection of an
+// admit is called when commands have arrived. At the connection limit, the node closes anonymous
+// connections to make room for new ones; see package connlimit. admit exempts the connection of an
 // authenticated client from that, by marking it as in use (tcp.Conn.Use). It returns false if the
 // connection has been closed already, in which case the commands must not be executed.
-func (p *Pipeline[R]) Admit() bool {
+func (p *Pipeline[R]) admit() bool {
 	return p.IsInUse() || !p.caller.IsAuthenticated() || p.Use()
 }
 
@@ -278,8 +278,8 @@ func (p *Pipeline[R]) settle() {
 	p.Memory.Set(0)
 }
 
-// SendReplies sends the buffered replies.
-func (p *Pipeline[R]) SendReplies() (err error) {
+// sendReplies sends the buffered replies.
+func (p *Pipeline[R]) sendReplies() (err error) {
 	p.AllowQueue(p.caller.IsAuthenticated())
 	*p.out, err = p.Send(*p.out)
 	return err
@@ -288,7 +288,7 @@ func (p *Pipeline[R]) SendReplies() (err error) {
 // sendIfLarge bounds the reply buffer. It ends the session if the replies cannot be sent.
 func (p *Pipeline[R]) sendIfLarge() (err error) {
 	if len(*p.out) > p.FreeBytes {
-		err = p.SendReplies()
+		err = p.sendReplies()
 		p.IsClosing = p.IsClosing || err != nil
 	}
 	return err

@@ -207,7 +207,7 @@ func NewClaim(prefix string, record []byte, now time.Time) (*Claim, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Claim{Key: append([]byte(prefix), o.key...), id: NewID(), kind: o.kind}
+	c := &Claim{Key: append([]byte(prefix), o.key...), id: newID(), kind: o.kind}
 	c.OwnerKey = ownerKey(c.Key, c.id)
 	c.Pending = owner{c.Key, now.Add(claimPeriod).UnixMilli(), c.kind}.encode()
 	return c, nil

@@ -121,8 +121,8 @@ func cutField(b []byte) (field, rest []byte, ok bool) {
 // ID identifies a large hash in the keys of its parts.
 type ID [16]byte
 
-// NewID returns a random ID.
-func NewID() (id ID) {
+// newID returns a random ID.
+func newID() (id ID) {
 	_, _ = rand.Read(id[:]) // never fails
 	return id
 }

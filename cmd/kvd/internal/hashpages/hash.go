@@ -288,7 +288,7 @@ func Create(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry fronte
 
 // createPages writes a new large hash: its root, its owner record and its pages.
 func createPages(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry frontend.Expiry) {
-	built := buildTable(kind, key, NewID(), NewID(), fields) // its ID, and its seed for hashing
+	built := buildTable(kind, key, newID(), newID(), fields) // its ID, and its seed for hashing
 	expiry.Put(t, key, built.root.encode())
 	t.Put(built.ownerKey, built.ownerRecord(key), 0)
 	built.flushTo(t)

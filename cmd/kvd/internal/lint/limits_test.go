@@ -79,11 +79,11 @@ var statedLimits = map[string][]string{
 		"| Batch | {size kv.MaxBatchBytes} |",
 		"{size txn.MaxReadBytes} of keys read, and {count txn.MaxAttempts} attempts",
 
-		"| Users | {count access.MaxUsers}, and {size access.MaxPolicyBytes} with their grants |",
-		"| User name | {count access.MaxNameBytes} letters",
+		"| Users | {count access.MaxUsers}, and {size access.maxPolicyBytes} with their grants |",
+		"| User name | {count access.maxNameBytes} letters",
 		"| Certificate name | {count netquic.maxNameBytes} letters",
 		"| Prefixes | {count access.MaxGrants} per user, of {size access.MaxPrefixBytes} each |",
-		"an overlap of at most {time access.MaxOverlap} |",
+		"an overlap of at most {time access.maxOverlap} |",
 
 		"need more than {size rdb.maxRecordBytes} of memory",
 		"| Exports at a time | {count standalone.maxSnapshots}, and {count standalone.maxUserSnapshots} for one user |",

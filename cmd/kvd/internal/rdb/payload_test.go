@@ -67,7 +67,7 @@ func TestInvalidPayloadsAllocateLittle(t *testing.T) {
 		runtime.ReadMemStats(&before)
 		_, err := DecodePayload(appendFooter([]byte(body)), nil)
 		runtime.ReadMemStats(&after)
-		if n := after.TotalAlloc - before.TotalAlloc; !errors.Is(err, ErrFormat) || n > 1<<20 {
+		if n := after.TotalAlloc - before.TotalAlloc; !errors.Is(err, errFormat) || n > 1<<20 {
 			t.Errorf("%q: %v after allocating %d bytes", body, err, n)
 		}
 	}

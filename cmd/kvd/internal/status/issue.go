@@ -37,7 +37,7 @@ func (s *Node) Issues(now time.Time) []Issue {
 	all := append(IdentityIssues(s.Cluster), s.localIssues(now)...)
 	if s.Health != nil {
 		v := clusterFromGossip(s, now)
-		all = slices.Concat(all, catchUpIssues(s.name(), s.Health, v.IsUp), v.clockIssues())
+		all = slices.Concat(all, catchUpIssues(s.name(), s.Health, v.isUp), v.clockIssues())
 	}
 	if s.Engine.Damaged > 0 {
 		all = append(all, s.corruptionIssue(Warning, "run kvd health for advice"))

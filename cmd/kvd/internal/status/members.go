@@ -41,7 +41,7 @@ func (v *Cluster) voters() (n int, down, newDisk []ring.NodeID) {
 		}
 		if h := v.Health(m.ID); h != nil && h.VoteLost {
 			newDisk = append(newDisk, m.ID)
-		} else if !v.IsUp(m.ID) {
+		} else if !v.isUp(m.ID) {
 			down = append(down, m.ID)
 		}
 		n++

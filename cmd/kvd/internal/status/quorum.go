@@ -46,7 +46,7 @@ func (v *Cluster) quorumIssues() []Issue {
 		works    replicaTest
 		what, do string
 	}{
-		{whole(v.IsUp), "too many replicas of %s are down (%s), so linearizable and " +
+		{whole(v.isUp), "too many replicas of %s are down (%s), so linearizable and " +
 			"--sloppy=false requests for their keys fail, and other reads may be stale",
 			"restart these nodes"},
 		{whole(v.takesWrites), "too many replicas of %s refuse writes (%s), so quorum writes " +
@@ -69,12 +69,12 @@ func (v *Cluster) quorumIssues() []Issue {
 func (v *Cluster) countsInQuorum(id ring.NodeID, part ring.Partition) bool {
 	h := v.Health(id)
 	if h == nil {
-		return v.IsUp(id)
+		return v.isUp(id)
 	}
 	// NoQuorum is the sorted list of the partitions in which the node does not count toward a
 	// quorum yet, because it is catching up.
 	_, isExcluded := slices.BinarySearch(h.CatchUp.NoQuorum, part)
-	return v.IsUp(id) && !h.Starting && !isExcluded
+	return v.isUp(id) && !h.Starting && !isExcluded
 }
 
 // reachesQuorum returns a test for whether a replica is connected to a majority of the partition's
@@ -99,11 +99,11 @@ func (v *Cluster) reachesQuorum() replicaTest {
 		reached := 0
 		owners := v.Ring.Owners[part]
 		for _, i := range owners {
-			if other := v.Ring.Members[i].ID; v.IsUp(other) && !broken[link{id, other}] {
+			if other := v.Ring.Members[i].ID; v.isUp(other) && !broken[link{id, other}] {
 				reached++
 			}
 		}
-		return v.IsUp(id) && 2*reached > len(owners)
+		return v.isUp(id) && 2*reached > len(owners)
 	}
 }
 
@@ -116,7 +116,7 @@ func (v *Cluster) probeIssues() (all []Issue) {
 		}
 	}
 	for _, m := range v.Ring.Members {
-		if err := v.Probes[m.ID]; err != nil && v.IsUp(m.ID) && !v.isStalled(m.ID) {
+		if err := v.Probes[m.ID]; err != nil && v.isUp(m.ID) && !v.isStalled(m.ID) {
 			all = append(all, Issue{severity, string(m.ID), fmt.Sprintf("a quorum read through %s "+
 				"failed (%s)", m.ID, display.Escape(err.Error())), "check its log and kvd status"})
 		}
@@ -138,7 +138,7 @@ func (v *Cluster) isServingVerified() bool {
 		isReported = isReported || v.Health(m.ID) != nil
 		// A node that is catching up needs the data of this member, which is down. Reads may then
 		// miss a write that was stored only on this member and on a disk that was lost.
-		if !v.IsUp(m.ID) && v.isAwaited(m.ID) {
+		if !v.isUp(m.ID) && v.isAwaited(m.ID) {
 			return false
 		}
 	}

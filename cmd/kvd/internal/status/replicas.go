@@ -90,7 +90,7 @@ func (v *Cluster) ReplicaIssues() (all []Issue) {
 			continue // its stalled disk is reported as the cause
 		}
 		if h := v.Health(m.ID); h != nil {
-			all = append(all, catchUpIssues(string(m.ID), h, v.IsUp)...)
+			all = append(all, catchUpIssues(string(m.ID), h, v.isUp)...)
 			continue
 		}
 

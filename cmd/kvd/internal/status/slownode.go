@@ -38,7 +38,7 @@ func (v *Cluster) slowNodes() (warnings []Issue, notices []Notice) {
 	}
 	for _, m := range v.Ring.Members {
 		s, observer := v.slowness(m.ID)
-		if s == nil || !v.IsUp(m.ID) || v.isStalled(m.ID) {
+		if s == nil || !v.isUp(m.ID) || v.isStalled(m.ID) {
 			continue
 		}
 		name := string(m.ID)

@@ -27,14 +27,14 @@ type Limits struct {
 // ErrMore means that the next command is incomplete.
 var ErrMore = errors.New("incomplete command")
 
-// ErrHTTP means that the client sent HTTP. It is most likely a browser that a web page has directed
+// errHTTP means that the client sent HTTP. It is most likely a browser that a web page has directed
 // to this port.
-var ErrHTTP = errors.New("the client sent an HTTP request")
+var errHTTP = errors.New("the client sent an HTTP request")
 
 // ProtocolError reports malformed input. Nothing after it can be parsed.
-type ProtocolError struct{ Reason string }
+type ProtocolError struct{ reason string }
 
-func (e *ProtocolError) Error() string { return "Protocol error: " + e.Reason }
+func (e *ProtocolError) Error() string { return "Protocol error: " + e.reason }
 
 // LimitError refuses a well-formed command that exceeds the Limits or the available memory. The
 // Reader discards the rest of that command as it arrives, and continues with the next one.
@@ -338,7 +338,7 @@ func (r *Reader) line() ([][]byte, error) {
 
 	line = bytes.TrimSuffix(line[:end], []byte("\r"))
 	if tcp.IsHTTP(line) {
-		return nil, ErrHTTP
+		return nil, errHTTP
 	}
 
 	words, err := SplitWords(line)

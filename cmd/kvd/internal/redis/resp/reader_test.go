@@ -61,8 +61,8 @@ func TestCommands(t *testing.T) {
 		{strings.Repeat("a", lineBytes+1), "[]", "too big inline request"},
 		{"*3\r\n" + strings.Repeat("$1000000\r\n"+strings.Repeat("a", 1000000)+"\r\n", 3) + "PING\r\n",
 			"[[the command is larger than the limit of 2097152 bytes] [PING]]", "EOF"},
-		{"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", "[]", ErrHTTP.Error()},
-		{"host: localhost\r\n\r\nSET k v\r\n", "[]", ErrHTTP.Error()},
+		{"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", "[]", errHTTP.Error()},
+		{"host: localhost\r\n\r\nSET k v\r\n", "[]", errHTTP.Error()},
 	} {
 		for _, slow := range []bool{false, true} {
 			in := io.Reader(strings.NewReader(c.in))
@@ -137,7 +137,7 @@ func FuzzReader(f *testing.F) {
 		if fmt.Sprintf("%q", got) != fmt.Sprintf("%q", want) || why.Error() != err.Error() {
 			t.Errorf("%q, %v in parts, %q, %v as a whole", got, err, want, why)
 		}
-		if _, isProtocol := errors.AsType[*ProtocolError](err); !isProtocol && err != ErrHTTP && err != io.EOF {
+		if _, isProtocol := errors.AsType[*ProtocolError](err); !isProtocol && err != errHTTP && err != io.EOF {
 			t.Errorf("ended by %v", err)
 		}
 	})
