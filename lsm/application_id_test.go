@@ -19,7 +19,7 @@ func TestApplicationID(t *testing.T) {
 		if _, err := db.Get([]byte("k")); err != nil {
 			t.Errorf("%s: %v", dir, err)
 		}
-		return db.ApplicationID()
+		return db.Hooks().ApplicationID()
 	}
 	setting := false
 	seen := map[ApplicationID]int{}
@@ -31,12 +31,12 @@ func TestApplicationID(t *testing.T) {
 		return nil
 	})
 	db := mustOpen(t, "d", tinyOptions(fsys))
-	check(t, db.Put([]byte("k"), []byte("v"), Sync), db.SetApplicationID(before))
+	check(t, db.Put([]byte("k"), []byte("v"), Sync), db.Hooks().SetApplicationID(before))
 	if id := idOf(mem.Crash(nil, vfs.KeepNone), "d"); id != before {
 		t.Errorf("it is %x", id)
 	}
 	setting = true
-	check(t, db.SetApplicationID(after))
+	check(t, db.Hooks().SetApplicationID(after))
 	setting = false
 	if len(seen) != 2 || seen[before] == 0 || seen[after] == 0 {
 		t.Errorf("while it changed it was %v", seen)
@@ -59,8 +59,8 @@ func TestApplicationID(t *testing.T) {
 	o := tinyOptions(mem)
 	o.ReadOnly = true
 	db = mustOpen(t, "d", o)
-	if err := db.SetApplicationID(before); !errors.Is(err, ErrReadOnly) || db.ApplicationID() != after {
-		t.Errorf("read only: %v; it is %x", err, db.ApplicationID())
+	if err := db.Hooks().SetApplicationID(before); !errors.Is(err, ErrReadOnly) || db.Hooks().ApplicationID() != after {
+		t.Errorf("read only: %v; it is %x", err, db.Hooks().ApplicationID())
 	}
 	mustClose(t, db)
 }

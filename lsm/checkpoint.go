@@ -121,7 +121,7 @@ func (db *DB) checkpoint(
 
 	files := checkpointFiles{from: db.opts.FS, to: fsys, dir: dir, closing: db.ctx}
 	m := manifest.Writer{FS: fsys, Dir: dir, DirSync: &datadir.Syncer{FS: fsys, Dir: dir},
-		Remover: &datadir.Remover{FS: fsys}, Application: db.ApplicationID()}
+		Remover: &datadir.Remover{FS: fsys}, Application: db.Hooks().ApplicationID()}
 	defer func() {
 		_ = fsys.Remove(filepath.Join(dir, datadir.LockName)) // a leftover lock file is harmless
 		m.Abandon()

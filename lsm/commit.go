@@ -96,9 +96,8 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 //
 // Like every commit, TryApply waits for earlier commits to finish their memtable inserts. To make
 // its writes durable, apply an empty batch with [Sync].
-//
-// It is meant for the kvd server; programs that embed the engine use [DB.ApplyContext].
-func (db *DB) TryApply(b *Batch) (done bool, err error) {
+func (h Hooks) TryApply(b *Batch) (done bool, err error) {
+	db := h.db
 	if b.Err() != nil || b.Len() == 0 {
 		return true, db.Apply(b, NoSync)
 	}

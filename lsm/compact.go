@@ -47,8 +47,8 @@ const (
 type compactor struct {
 	db         *DB
 	seeks      seekCredit
-	pacedCalls atomic.Int32                 // DB.activeCalls that are compactions with DB.WithYield
-	yield      atomic.Pointer[pacing.Yield] // see DB.SetCompactionYield
+	pacedCalls atomic.Int32                 // DB.activeCalls that compact with Hooks.WithYield
+	yield      atomic.Pointer[pacing.Yield] // see Hooks.SetCompactionYield
 
 	picker *compaction.Picker
 	// requested is set by requestCompaction, and nil if there is no request.

@@ -153,7 +153,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	return nil
 }
 
-// installOutputs is DB.install, but if a server has called DB.SetCompactionYield, it calls the
+// installOutputs is DB.install, but if a server has called Hooks.SetCompactionYield, it calls the
 // function rest, which may pause, after it has opened each SSTable.
 func (cp *compactor) installOutputs(e *manifest.Edit, rest func(time.Duration)) error {
 	if cp.serverYield() == nil {

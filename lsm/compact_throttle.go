@@ -13,9 +13,9 @@ import (
 // This file slows down background work, so that it leaves processor and disk time for requests. The
 // work runs in steps, and may pause after each. The pause comes from one of three sources:
 //
-//   - DB.WithYield attaches a yield function to the context of one call. A yield function is a
+//   - Hooks.WithYield attaches a yield function to the context of one call. A yield function is a
 //     callback that is told how long a step took, and blocks for as long as the server sees fit.
-//   - DB.SetCompactionYield sets such a function for the work that the database starts itself.
+//   - Hooks.SetCompactionYield sets such a function for the work that the database starts itself.
 //   - Without either, fixedThrottleFor pauses optional compactions by a fixed rule.
 //
 // The further compactions fall behind, the shorter their pauses become; see compactor.urgency.
@@ -24,21 +24,17 @@ import (
 // yield to the requests of a server. Between their steps they call yield, concurrently, with the
 // processor and disk time that they have used. yield may block in proportion. They do not call it
 // if writes are about to be delayed, or if a caller may be waiting for them.
-//
-// It is meant for the kvd server; programs that embed the engine keep the default pace.
-func (db *DB) SetCompactionYield(yield func(ctx context.Context, worked time.Duration)) {
-	db.compactor.yield.Store(&yield)
+func (h Hooks) SetCompactionYield(yield func(ctx context.Context, worked time.Duration)) {
+	h.db.compactor.yield.Store(&yield)
 }
 
 // WithYield returns a context in which [DB.Compact], [DB.Scrub] and backups call yield like the
-// work that [DB.SetCompactionYield] lists. They do not call it while the disk is nearly full,
+// work that [Hooks.SetCompactionYield] lists. They do not call it while the disk is nearly full,
 // because they may hold space or free it.
-//
-// It is meant for the kvd server; programs that embed the engine pass their own context.
-func (db *DB) WithYield(ctx context.Context,
+func (h Hooks) WithYield(ctx context.Context,
 	yield func(ctx context.Context, worked time.Duration)) context.Context {
 	return pacing.With(ctx, func(ctx context.Context, worked time.Duration) {
-		if !db.disk.isTight() {
+		if !h.db.disk.isTight() {
 			yield(ctx, worked)
 		}
 	})
@@ -74,10 +70,10 @@ func (cp *compactor) yieldToServer(ctx context.Context, worked time.Duration) {
 }
 
 // throttleFor returns the function that pauses a compaction between its steps, or nil. The pause
-// comes from the yield function of DB.WithYield, or else from that of DB.SetCompactionYield, or
-// else from fixedThrottleFor. A manual compaction pauses only with the function of DB.WithYield. A
-// job that splits an SSTable for tiering (m.unread is set; see tier_split.go) counts as background
-// work.
+// comes from the yield function of Hooks.WithYield, or else from that of Hooks.SetCompactionYield,
+// or else from fixedThrottleFor. A manual compaction pauses only with the function of
+// Hooks.WithYield. A job that splits an SSTable for tiering (m.unread is set; see tier_split.go)
+// counts as background work.
 func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(worked time.Duration) {
 	requested := pacing.From(ctx)
 	if !m.background && m.unread == nil && requested == nil {
@@ -176,9 +172,9 @@ func (cp *compactor) urgency() float64 {
 	defer cp.db.mu.Unlock()
 
 	// activeCalls counts the calls that Close waits for (see DB.beginCall). Those in pacedCalls
-	// have asked to be slowed down with DB.WithYield, so only the others count as waiting.
+	// have asked to be slowed down with Hooks.WithYield, so only the others count as waiting.
 	isCallerWaiting := cp.db.closing || cp.db.activeCalls > int(cp.pacedCalls.Load())
-	// marked.round is set while the keys of DB.MarkCold are being compacted. db.uncleaned counts
+	// marked.round is set while the keys of Hooks.MarkCold are being compacted. db.uncleaned counts
 	// the flushed memtables whose memory the cleaner has yet to examine.
 	isWorkRequested := cp.requested != nil || cp.db.tiering.marked.round != nil
 	if isCallerWaiting || isWorkRequested || cp.db.failure.Load() != nil || cp.db.uncleaned > 0 {

@@ -140,7 +140,7 @@ func TestCompactionYieldsUntilWritesWouldBeDelayed(t *testing.T) {
 		m := &compactionRun{Job: compaction.Job{Reason: "level 0"}, background: true}
 		rest := db.compactor.throttleFor(t.Context(), m)
 		var deferred time.Duration
-		db.SetCompactionYield(func(_ context.Context, worked time.Duration) { deferred = worked })
+		db.Hooks().SetCompactionYield(func(_ context.Context, worked time.Duration) { deferred = worked })
 		previous := time.Millisecond
 		for pressure := 0.0; pressure < 2; pressure += 0.05 {
 			db.mu.Lock()
@@ -180,7 +180,7 @@ func TestUploadsAndTheBackgroundScrubYieldToAServer(t *testing.T) {
 			defer mustClose(t, db)
 			check(t, db.Put([]byte("key"), make([]byte, size), NoSync), db.Compact(t.Context(), nil, nil))
 			var charged atomic.Int64
-			db.SetCompactionYield(func(_ context.Context, used time.Duration) { charged.Add(int64(used)) })
+			db.Hooks().SetCompactionYield(func(_ context.Context, used time.Duration) { charged.Add(int64(used)) })
 			time.Sleep(3 * time.Hour)
 			if got := time.Duration(charged.Load()); got < pacing.DiskTime(c.reads*size)*9/10 {
 				t.Errorf("the %s was charged %v", name, got)
@@ -203,7 +203,8 @@ func TestRequestedWorkDoesNotYieldOnANearlyFullDisk(t *testing.T) {
 			db.disk.Measure()
 		}
 		hasYielded := false
-		_, err := db.Scrub(db.WithYield(t.Context(), func(context.Context, time.Duration) { hasYielded = true }))
+		ctx := db.Hooks().WithYield(t.Context(), func(context.Context, time.Duration) { hasYielded = true })
+		_, err := db.Scrub(ctx)
 		if err != nil || hasYielded == isTight {
 			t.Errorf("nearly full: %v; yielded: %v; error %v", isTight, hasYielded, err)
 		}
@@ -213,7 +214,7 @@ func TestRequestedWorkDoesNotYieldOnANearlyFullDisk(t *testing.T) {
 func TestDeletionInStepsLeavesCheckpointsIntact(t *testing.T) {
 	o, value := Options{Compression: NoCompression}, make([]byte, 3*freeStepBytes)
 	db, saved := mustOpen(t, t.TempDir(), o), t.TempDir()
-	db.SetCompactionYield(func(context.Context, time.Duration) {})
+	db.Hooks().SetCompactionYield(func(context.Context, time.Duration) {})
 	check(t, db.Put([]byte("key"), value, NoSync), db.Checkpoint(saved))
 	check(t, db.Put([]byte("key"), value, NoSync), db.Compact(t.Context(), nil, nil))
 	mustClose(t, db)
@@ -228,7 +229,7 @@ func TestDeletionInStepsLeavesCheckpointsIntact(t *testing.T) {
 func TestDeletionInStepsLeavesOpenFilesIntact(t *testing.T) {
 	dir, value := t.TempDir(), make([]byte, 3*freeStepBytes)
 	db := mustOpen(t, dir, Options{Compression: NoCompression})
-	db.SetCompactionYield(func(context.Context, time.Duration) {})
+	db.Hooks().SetCompactionYield(func(context.Context, time.Duration) {})
 	check(t, db.Put([]byte("key"), value, NoSync), db.Flush())
 	tables, err := datadir.ListFiles(vfs.OS, dir, datadir.FileTable)
 	check(t, err)

@@ -16,7 +16,7 @@ func TestDiskNumber(t *testing.T) {
 		t.Helper()
 		db := mustOpen(t, dir, tinyOptions(disk))
 		defer mustClose(t, db)
-		n, err := db.DiskNumber()
+		n, err := db.Hooks().DiskNumber()
 		if err != nil || n == 0 {
 			t.Errorf("%s: %d, %v", dir, n, err)
 		}
@@ -35,7 +35,7 @@ func TestDiskNumber(t *testing.T) {
 	db := mustOpen(t, "d", tinyOptions(fsys))
 	check(t, db.Put([]byte("k"), []byte("v"), Sync))
 	isDrawing = true
-	number, err := db.DiskNumber()
+	number, err := db.Hooks().DiskNumber()
 	isDrawing = false
 	if err != nil || moments < 5 {
 		t.Fatalf("%d moments, %v", moments, err)
@@ -75,7 +75,7 @@ func TestDiskNumberOfOthers(t *testing.T) {
 		mem := vfs.NewMem()
 		check(t, mem.MkdirAll("d"), mem.WriteFile("d/disk", []byte(text)))
 		db := mustOpen(t, "d", tinyOptions(mem))
-		_, err := db.DiskNumber()
+		_, err := db.Hooks().DiskNumber()
 		now, readErr := mem.ReadFile("d/disk")
 		if errors.Is(err, ErrFormat) != isKept || (string(now) == text) != isKept || readErr != nil {
 			t.Errorf("%q: %v, and it is %q, %v", text, err, now, readErr)
@@ -87,11 +87,11 @@ func TestDiskNumberOfOthers(t *testing.T) {
 	o := tinyOptions(mem)
 	o.ReadOnly = true
 	db := mustOpen(t, "d", o)
-	if _, err := db.DiskNumber(); !errors.Is(err, ErrReadOnly) {
+	if _, err := db.Hooks().DiskNumber(); !errors.Is(err, ErrReadOnly) {
 		t.Errorf("read only: %v", err)
 	}
 	mustClose(t, db)
-	if _, err := db.DiskNumber(); !errors.Is(err, ErrClosed) {
+	if _, err := db.Hooks().DiskNumber(); !errors.Is(err, ErrClosed) {
 		t.Errorf("closed: %v", err)
 	}
 }

@@ -40,8 +40,8 @@
 // in iterators, a nil bound is unbounded. If you come from Pebble, Badger or bbolt, read
 // docs/engine.md in the repository.
 //
-// Most programs need neither the Inspect functions, which serve diagnostic tools, nor the names
-// whose comments say that they are meant for the kvd server.
+// Most programs need neither the Inspect functions, which serve diagnostic tools, nor [Hooks] and
+// the other names that are meant for the kvd server. These are not part of the stable API.
 //
 // # Concurrency
 //

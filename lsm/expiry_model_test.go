@@ -297,7 +297,7 @@ func (m *expiryModel) compare(r expiryReader, view expiryView) {
 			}
 		}
 		if db, ok := r.(*DB); ok {
-			got, isStub, err := db.GetStub(nil, key)
+			got, isStub, err := db.Hooks().GetStub(nil, key)
 			if err != wantErr || !isStub && string(got) != want.value {
 				m.t.Fatalf("GetStub(%s) = %q, %v; want %v, %v", key, got, err, want, wantErr)
 			}

@@ -32,10 +32,8 @@ type LimitError = sstable.LimitError
 // GetAtMost is like [DB.GetTo], but fails with an unwrapped [*LimitError] instead of reading a
 // value of more than limit bytes. The caller can reserve memory, and repeat the call with the size
 // in the error. The limit does not apply to values in an object store.
-//
-// It is meant for the kvd server; programs that embed the engine use [DB.Get].
-func (db *DB) GetAtMost(dst, key []byte, limit int) ([]byte, error) {
-	return db.get(dst, key, readLocalFirst, limit)
+func (h Hooks) GetAtMost(dst, key []byte, limit int) ([]byte, error) {
+	return h.db.get(dst, key, readLocalFirst, limit)
 }
 
 // Has reports whether key exists. It returns the same errors as [DB.Get], except [ErrNotFound].
@@ -67,19 +65,11 @@ func exists(_ []byte, err error) (bool, error) {
 	return err == nil, err
 }
 
-// TryGet is the non-blocking form of [DB.GetTo]. If the lookup would have to read a file, TryGet
-// returns dst unchanged with done set to false. The caller can then fall back to GetTo.
-//
-// It is meant for the kvd server; programs that embed the engine use [DB.Get].
-func (db *DB) TryGet(dst, key []byte) (value []byte, done bool, err error) {
-	return db.TryGetAtMost(dst, key, sstable.NoLimit)
-}
-
-// TryGetAtMost is like [DB.TryGet], but done is also false for a value of more than limit bytes.
-//
-// It is meant for the kvd server; programs that embed the engine use [DB.Get].
-func (db *DB) TryGetAtMost(dst, key []byte, limit int) (value []byte, done bool, err error) {
-	value, err = db.get(dst, key, readCached, limit)
+// TryGetAtMost is the non-blocking form of [DB.GetTo]. If the lookup would have to read a file, or
+// the value has more than limit bytes, it returns dst unchanged with done set to false. The caller
+// can then fall back to GetTo.
+func (h Hooks) TryGetAtMost(dst, key []byte, limit int) (value []byte, done bool, err error) {
+	value, err = h.db.get(dst, key, readCached, limit)
 	if _, isLarge := err.(*LimitError); isLarge || err == sstable.ErrNotCached {
 		return dst, false, nil
 	}
@@ -88,10 +78,8 @@ func (db *DB) TryGetAtMost(dst, key []byte, limit int) (value []byte, done bool,
 
 // GetHere is like [DB.GetTo], but reads only memory and the local disk. If the lookup would need a
 // request to the object store, GetHere returns dst unchanged with done set to false.
-//
-// It is meant for the kvd server; programs that embed the engine use [DB.Get].
-func (db *DB) GetHere(dst, key []byte) (value []byte, done bool, err error) {
-	value, err = db.get(dst, key, readLocal, sstable.NoLimit)
+func (h Hooks) GetHere(dst, key []byte) (value []byte, done bool, err error) {
+	value, err = h.db.get(dst, key, readLocal, sstable.NoLimit)
 	if err == errRemote {
 		return dst, false, nil
 	}

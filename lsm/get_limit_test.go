@@ -26,14 +26,14 @@ func TestGetAtMostStopsBeforeItAllocates(t *testing.T) {
 		for _, place := range []string{"memtable", "SSTable", "block cache"} {
 			var before, after runtime.MemStats
 			runtime.ReadMemStats(&before)
-			_, err := db.GetAtMost(nil, []byte("k"), limit)
-			_, done, _ := db.TryGetAtMost(nil, []byte("k"), limit)
+			_, err := db.Hooks().GetAtMost(nil, []byte("k"), limit)
+			_, done, _ := db.Hooks().TryGetAtMost(nil, []byte("k"), limit)
 			runtime.ReadMemStats(&after)
 			large, isLarge := err.(*LimitError)
 			if allocated := after.TotalAlloc - before.TotalAlloc; !isLarge || done || allocated > size/2 {
 				t.Fatalf("%s value in the %s: %v, done %v, %d bytes allocated", name, place, err, done, allocated)
 			}
-			if got, err := db.GetAtMost(nil, []byte("k"), large.Bytes); err != nil || !bytes.Equal(got, want) {
+			if got, err := db.Hooks().GetAtMost(nil, []byte("k"), large.Bytes); err != nil || !bytes.Equal(got, want) {
 				t.Fatalf("%s value in the %s, with the reported limit: %v", name, place, err)
 			}
 			if err := db.Flush(); err != nil {

@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"kvd/lsm/vfs"
+	"kvd/sstable"
 )
 
 // pageCacheFS imitates an empty page cache. A read is in flight from TryReadAt until ReadAt.
@@ -303,10 +304,11 @@ func TestPrefetchAndItsLookupCountOnce(t *testing.T) {
 		pauseCompactions(db)
 		keys := loadBlocks(t, db, 50)
 		before := db.Metrics().Cache
-		db.Prefetch(keys, 1<<20)
+		db.Hooks().Prefetch(keys, 1<<20)
 		for round := range uint64(2) {
 			for _, key := range keys {
-				if value, done, err := db.TryGet(nil, key); !done || err != nil || !bytes.HasPrefix(value, key) {
+				value, done, err := db.Hooks().TryGetAtMost(nil, key, sstable.NoLimit)
+				if !done || err != nil || !bytes.HasPrefix(value, key) {
 					t.Fatalf("%s after its prefetch: done %v, %v", key, done, err)
 				}
 			}
@@ -325,7 +327,7 @@ func TestColdKeyOfABatchIsLookedUpOnce(t *testing.T) {
 	pauseCompactions(db)
 	keys := loadBlocks(t, db, 40)
 	disk.calls = 0
-	db.Prefetch(keys[:20], 1<<20)
+	db.Hooks().Prefetch(keys[:20], 1<<20)
 	if _, err := db.MultiGet(keys[20:]); err != nil || disk.calls != 2*len(keys) {
 		t.Errorf("%d calls of the file for %d keys: %v", disk.calls, len(keys), err)
 	}
@@ -393,11 +395,11 @@ func TestCorruptBlockOfABatchIsReportedAndNotCached(t *testing.T) {
 	if _, err := file.WriteAt([]byte("damage"), 20); err != nil {
 		t.Fatal(err)
 	}
-	db.Prefetch(keys, 1<<20)
+	db.Hooks().Prefetch(keys, 1<<20)
 	if !table.sawCorruption.Load() {
 		t.Error("Prefetch has not reported the corruption")
 	}
-	if _, done, _ := db.TryGet(nil, keys[0]); done {
+	if _, done, _ := db.Hooks().TryGetAtMost(nil, keys[0], sstable.NoLimit); done {
 		t.Error("the corrupt block is cached")
 	}
 	values, err := db.MultiGet(keys)

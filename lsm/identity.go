@@ -25,14 +25,12 @@ const ApplicationOnly = manifest.ApplicationOnly
 // database's backups, so that versions that restore a backup without checking its ID refuse it.
 const ApplicationChecked ApplicationID = 1 << 55
 
-// ApplicationID returns the ID most recently set by [DB.SetApplicationID]. A checkpoint or a
+// ApplicationID returns the ID most recently set by [Hooks.SetApplicationID]. A checkpoint or a
 // salvaged database inherits the ID of its source.
-//
-// It is meant for the kvd server; programs that embed the engine store such an ID under a key.
-func (db *DB) ApplicationID() ApplicationID {
-	db.installing.Lock()
-	defer db.installing.Unlock()
-	return db.manifest.Application
+func (h Hooks) ApplicationID() ApplicationID {
+	h.db.installing.Lock()
+	defer h.db.installing.Unlock()
+	return h.db.manifest.Application
 }
 
 // ID returns the random number that identifies the database. Checkpoints and copies have the same
@@ -40,9 +38,8 @@ func (db *DB) ApplicationID() ApplicationID {
 func (db *DB) ID() uint64 { return db.databaseID }
 
 // SetApplicationID durably records which application owns the records in the database.
-//
-// It is meant for the kvd server; programs that embed the engine store such an ID under a key.
-func (db *DB) SetApplicationID(id ApplicationID) error {
+func (h Hooks) SetApplicationID(id ApplicationID) error {
+	db := h.db
 	db.installing.Lock() // held throughout, because the scrubber compares CURRENT with the ID
 	defer db.installing.Unlock()
 	was := db.manifest.Application
@@ -64,9 +61,8 @@ func (db *DB) SetApplicationID(id ApplicationID) error {
 //
 // The first call generates the number and stores it durably in the file "disk" in the data
 // directory. If you copy the whole directory, delete that file from the copy.
-//
-// It is meant for the kvd server; programs that embed the engine use [DB.ID].
-func (db *DB) DiskNumber() (uint64, error) {
+func (h Hooks) DiskNumber() (uint64, error) {
+	db := h.db
 	if err := db.beginCall(); err != nil {
 		return 0, err
 	}

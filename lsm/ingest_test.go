@@ -516,7 +516,7 @@ func TestIngestedTablesMoveToTheObjectStore(t *testing.T) {
 	mustClose(t, db)
 	db = mustOpen(t, "d", o)
 	defer mustClose(t, db)
-	if stub, isStub, err := db.GetStub(nil, coldKey(2)); string(stub) != "inge" || !isStub || err != nil {
+	if stub, isStub, err := db.Hooks().GetStub(nil, coldKey(2)); string(stub) != "inge" || !isStub || err != nil {
 		t.Errorf("stub %q, %t, %v", stub, isStub, err)
 	}
 	newer := writesBetween(30, 90, "newer")

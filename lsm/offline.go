@@ -147,10 +147,18 @@ func Salvage(
 		if err != nil {
 			return nil, nil, err
 		}
-		return db, func() repair.Iterator { return db.NewIter(IterOptions{}) }, nil
+		newIter := func() repair.Iterator { return db.NewIter(IterOptions{}) }
+		return salvageDestination{db}, newIter, nil
 	}
 
 	return repair.Salvage(ctx, fsys, dir, to, repair.SalvageConfig{
 		Open: open, Store: o.New.Tier.Store, Wrote: o.Wrote,
 	})
+}
+
+// salvageDestination implements [repair.Destination].
+type salvageDestination struct{ *DB }
+
+func (d salvageDestination) SetApplicationID(id ApplicationID) error {
+	return d.Hooks().SetApplicationID(id)
 }

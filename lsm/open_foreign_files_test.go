@@ -208,7 +208,7 @@ func TestNewDatabaseKeepsFilesWithItsNames(t *testing.T) {
 				}
 				continue
 			}
-			check(t, errors.Join(db.Reserve().Allocate(10), db.Reserve().Write([]byte("x"))))
+			check(t, errors.Join(db.Hooks().Reserve().Allocate(10), db.Hooks().Reserve().Write([]byte("x"))))
 			check(t, db.Check())
 			mustClose(t, db)
 		}

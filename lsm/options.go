@@ -158,7 +158,7 @@ type Tier struct {
 	Keep time.Duration
 	// Stub extracts the part of a value that stays on the local disk when the value moves, such as
 	// a version that writers need in order to replace the value. It appends that part to dst and
-	// returns the result. [DB.GetStub] returns the stub without an object store request. If Stub
+	// returns the result. [Hooks.GetStub] returns the stub without an object store request. If Stub
 	// appends nothing, the value has no stub. The result must depend only on key and value, and
 	// Stub must not retain either slice. Nil disables stubs.
 	//

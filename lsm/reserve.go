@@ -13,9 +13,9 @@ import (
 )
 
 // Reserve is preallocated space for one small record that a program must be able to make durable
-// while the disk is full and the database refuses writes. Like [DB.DiskNumber], the record belongs
-// to the database in its directory and is in no checkpoint or salvage. Reserve is unrelated to the
-// disk reserve (Options.ReserveBytes) and to the ballast file, which keep space for deletes.
+// while the disk is full and the database refuses writes. Like [Hooks.DiskNumber], the record
+// belongs to the database in its directory and is in no checkpoint or salvage. Reserve is unrelated
+// to the disk reserve (Options.ReserveBytes) and to the ballast file, which keep space for deletes.
 //
 // For example, a cluster node with a full disk stores a new topology here, so that it can hand its
 // partitions over to other nodes.
@@ -30,9 +30,7 @@ import (
 type Reserve struct{ db *DB }
 
 // Reserve returns the database's reserved space, which is empty until [Reserve.Allocate] is called.
-//
-// It is meant for the kvd server; programs that embed the engine use [DB.Delete] on a full disk.
-func (db *DB) Reserve() Reserve { return Reserve{db} }
+func (h Hooks) Reserve() Reserve { return Reserve{h.db} }
 
 const (
 	reserveHeadBytes = 8 + 8 + 4
@@ -82,7 +80,7 @@ func (r Reserve) Write(record []byte) error {
 		return ErrReadOnly
 	}
 
-	disk, err := r.db.DiskNumber()
+	disk, err := r.db.Hooks().DiskNumber()
 	if err != nil {
 		return err
 	}
@@ -123,7 +121,7 @@ func (r Reserve) Read() ([]byte, error) {
 	if err != nil || last.sequence == 0 {
 		return nil, err
 	}
-	disk, err := r.db.DiskNumber()
+	disk, err := r.db.Hooks().DiskNumber()
 	switch {
 	case errors.Is(err, ErrReadOnly):
 		// DiskNumber returns this only if the directory has no number and none can be assigned.

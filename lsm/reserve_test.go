@@ -21,16 +21,16 @@ func TestReserveWorksOnFullDisk(t *testing.T) {
 	}
 	expect := func(db *DB, want []byte) {
 		t.Helper()
-		if got, err := db.Reserve().Read(); err != nil || !bytes.Equal(got, want) {
+		if got, err := db.Hooks().Reserve().Read(); err != nil || !bytes.Equal(got, want) {
 			t.Fatalf("read %d bytes (%v), want %d", len(got), err, len(want))
 		}
 	}
 	mem := vfs.NewMem()
 	db := open(mem)
-	if _, err := db.DiskNumber(); err != nil {
+	if _, err := db.Hooks().DiskNumber(); err != nil {
 		t.Fatal(err)
 	}
-	if err := db.Reserve().Allocate(8 << 10); err != nil {
+	if err := db.Hooks().Reserve().Allocate(8 << 10); err != nil {
 		t.Fatal(err)
 	}
 	expect(db, nil)
@@ -38,11 +38,11 @@ func TestReserveWorksOnFullDisk(t *testing.T) {
 	var record []byte
 	for i := range 3 {
 		record = bytes.Repeat([]byte{byte(i)}, 8<<10>>i)
-		if err := db.Reserve().Write(record); err != nil {
+		if err := db.Hooks().Reserve().Write(record); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := db.Reserve().Write(make([]byte, 1<<20)); err == nil {
+	if err := db.Hooks().Reserve().Write(make([]byte, 1<<20)); err == nil {
 		t.Error("a record larger than the reserve was written to a full disk")
 	}
 	crashed := func() *vfs.Mem {

@@ -80,7 +80,7 @@ type scrubRequest struct {
 }
 
 // Scrub immediately verifies every SSTable block, the manifest and the WAL. It makes the same
-// checks as the background scrub, without a rate limit (but see [DB.WithYield]). It repairs
+// checks as the background scrub, without a rate limit (but see [Hooks.WithYield]). It repairs
 // corruption if an intact copy of the data is in memory or a repeated read succeeds.
 //
 // Corruption is listed in the report and is not an error. An error means that the scrub did not
@@ -293,7 +293,7 @@ func (r *scrubRun) endPass() {
 func (r *scrubRun) await(bytes int64) error {
 	db := r.db
 	// A requested scrub has no rate limit. It only lets the caller's yield function, if there is
-	// one, pause it in favor of other work; see DB.WithYield.
+	// one, pause it in favor of other work; see Hooks.WithYield.
 	if q := r.request; q != nil {
 		runtime.Gosched() // a step takes a millisecond of processor time, so let others run
 		if yield := pacing.From(q.ctx); yield != nil {
@@ -311,7 +311,7 @@ func (r *scrubRun) await(bytes int64) error {
 	}
 
 	// Whatever the rate, pause in proportion to the work of the previous step. If a server has
-	// called DB.SetCompactionYield, its function decides for how long.
+	// called Hooks.SetCompactionYield, its function decides for how long.
 	pauseEnd := db.uptime()
 	if db.compactor.serverYield() != nil {
 		db.compactor.yieldToServer(db.ctx, pauseEnd-r.stepBegan+pacing.DiskTime(bytes))

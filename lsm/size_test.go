@@ -43,8 +43,8 @@ func TestSizeCountsAllFiles(t *testing.T) {
 		db := limitedDB(t, "data", Options{FS: fsys}, 0)
 		it := db.NewIter(IterOptions{}) // keeps obsolete SSTables
 		rewriteLimited(t, db)
-		_, err := db.DiskNumber()
-		check(t, err, db.Reserve().Allocate(100), db.Put([]byte("a"), nil, Sync))
+		_, err := db.Hooks().DiskNumber()
+		check(t, err, db.Hooks().Reserve().Allocate(100), db.Put([]byte("a"), nil, Sync))
 		synctest.Wait()
 		want := Size{Local: directoryBytes(t, disk, "data")}
 		check(t, disk.Link("data/CURRENT", "data/notes.txt"), disk.MkdirAll("data/999999.sst"))

@@ -232,7 +232,7 @@ func (db *DB) removePending(num uint64) {
 const freeStepBytes = 2 << 20
 
 // removeInSteps deletes an obsolete SSTable. On a server, it keeps the deleted file open and
-// truncates it in steps, between which it yields to requests; see DB.SetCompactionYield. It does
+// truncates it in steps, between which it yields to requests; see Hooks.SetCompactionYield. It does
 // not truncate a file that a checkpoint shares or that a program such as cp has open.
 func (db *DB) removeInSteps(name string, size int64) error {
 	if db.compactor.serverYield() == nil || size <= freeStepBytes {

@@ -86,7 +86,7 @@ func TestColdCrashAnywhere(t *testing.T) {
 				mu.Unlock()
 			}
 			during("being cut", func() {
-				db.MarkCold(coldKey(pairs/3), coldKey(pairs/2), 0)
+				db.Hooks().MarkCold(coldKey(pairs/3), coldKey(pairs/2), 0)
 				db.tiering.compactMarked(t.Context())
 			})
 			during("moving out", func() { moveAll(t, db) })
@@ -164,7 +164,7 @@ func (c *coldImage) check(t *testing.T, pairs int) {
 			return
 		}
 		for i := 0; i < pairs; i += 10 {
-			if got, _, err := db.GetStub(nil, coldKey(i)); len(got) < 4 || !bytes.HasPrefix(coldValue(i), got) {
+			if got, _, err := db.Hooks().GetStub(nil, coldKey(i)); len(got) < 4 || !bytes.HasPrefix(coldValue(i), got) {
 				t.Errorf("%s: the stub of pair %d is %x: %v", c.at, i, got, err)
 			}
 		}
@@ -249,7 +249,7 @@ func TestColdHistories(t *testing.T) {
 						t.Fatal(err)
 					}
 				case 12:
-					db.MarkCold(coldKey(i), coldKey(i+r.IntN(60)), 0)
+					db.Hooks().MarkCold(coldKey(i), coldKey(i+r.IntN(60)), 0)
 				case 13:
 					db.tiering.compactMarked(t.Context())
 				case 4:

@@ -17,15 +17,14 @@ import (
 //
 // Marked ranges are processed in rounds of Compaction.BaseBytes. Each round flushes the keys,
 // compacts them into separate SSTables and uploads those SSTables. A caller that pauses while
-// [DB.IsBehindMarks] is true keeps about three rounds of marked data on the local disk. That is
+// [Hooks.IsBehindMarks] is true keeps about three rounds of marked data on the local disk. That is
 // more than one, because the next round fills while earlier data is compacted and uploaded.
 //
 // Marks are advisory. If a compaction fails, or the database is closed before the round runs, the
 // keys are treated like any others. While the object store is unavailable, they remain on the local
 // disk.
-//
-// It is meant for the kvd server; programs that embed the engine let [Tier] find cold data.
-func (db *DB) MarkCold(lower, upper []byte, size int) {
+func (h Hooks) MarkCold(lower, upper []byte, size int) {
+	db := h.db
 	if db.opts.Tier.Store == nil || db.opts.ReadOnly || bytes.Compare(lower, upper) >= 0 {
 		return
 	}
@@ -47,15 +46,13 @@ func (db *DB) MarkCold(lower, upper []byte, size int) {
 	}
 }
 
-// IsBehindMarks reports whether a full round of data marked by [DB.MarkCold] is waiting for the
+// IsBehindMarks reports whether a full round of data marked by [Hooks.MarkCold] is waiting for the
 // previous round to finish. It reports true for at most ten minutes per round, so that a slow
 // object store cannot block the caller indefinitely.
-//
-// It is meant for the kvd server; programs that embed the engine let [Tier] find cold data.
-func (db *DB) IsBehindMarks() bool {
-	db.mu.Lock()
-	defer db.mu.Unlock()
-	full := db.tiering.marked.full
+func (h Hooks) IsBehindMarks() bool {
+	h.db.mu.Lock()
+	defer h.db.mu.Unlock()
+	full := h.db.tiering.marked.full
 	// The ten minutes are maxCheckInterval, the longest time between two checks of
 	// tierManager.loop.
 	return !full.IsZero() && time.Since(full) < maxCheckInterval

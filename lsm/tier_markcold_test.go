@@ -43,14 +43,14 @@ func TestMarkedKeysPassThrough(t *testing.T) {
 		for first := 0; first < parts; first += 4 {
 			for i := range 4 * each / page {
 				from := (first+i%4)*each + i/4*page
-				for db.IsBehindMarks() {
+				for db.Hooks().IsBehindMarks() {
 					time.Sleep(time.Millisecond)
 				}
 				for j := range page {
 					writeKeys(t, db, from+j)
 				}
 				if from%each >= hot {
-					db.MarkCold(coldKey(from), coldKey(from+page), page*500)
+					db.Hooks().MarkCold(coldKey(from), coldKey(from+page), page*500)
 				}
 				writeKeys(t, db, r.IntN(first*each+1))
 				maximum = max(maximum, onDisk())
@@ -90,11 +90,11 @@ func TestMarkedKeysWaitForTheStore(t *testing.T) {
 		}
 		db := coldDB(t, "d", coldOptions(vfs.NewMem(), store))
 		defer func() { mustClose(t, db) }()
-		db.MarkCold(coldKey(3), coldKey(3), 1<<30)
-		db.MarkCold(coldKey(1001), coldKey(3001), 1<<30)
+		db.Hooks().MarkCold(coldKey(3), coldKey(3), 1<<30)
+		db.Hooks().MarkCold(coldKey(1001), coldKey(3001), 1<<30)
 		synctest.Wait()
-		if cold, _ := db.countCold(); cold > 0 || db.IsBehindMarks() {
-			t.Errorf("%d tables have moved, behind: %v", cold, db.IsBehindMarks())
+		if cold, _ := db.countCold(); cold > 0 || db.Hooks().IsBehindMarks() {
+			t.Errorf("%d tables have moved, behind: %v", cold, db.Hooks().IsBehindMarks())
 		}
 		isBack.Store(true)
 		time.Sleep(maxCheckInterval + time.Minute)

@@ -84,7 +84,7 @@ func (tm *tierManager) isLeaving(t *table, age int64) bool {
 // leavingLocked returns compaction.Limits.Leaving for v. The caller holds DB.mu. Outside level 0,
 // these SSTables count as leaving:
 //
-//   - Those with keys that [DB.MarkCold] has marked.
+//   - Those with keys that [Hooks.MarkCold] has marked.
 //   - In the bottom level, those for which isLeaving is true.
 //   - In the bottom level, one whose successor must stay local, for example because that has keys
 //     at or above Tier.Upper. It could never move once the two were merged.
@@ -143,8 +143,8 @@ func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64
 // which are better merged.
 //
 // It returns the ranges of the leaving targets that grow by at most a sixteenth
-// (1/remote.UsedFraction), not counting the keys in the parameter marked, which [DB.MarkCold] has
-// declared cold. Each of these stays one SSTable and keeps its last use.
+// (1/remote.UsedFraction), not counting the keys in the parameter marked, which [Hooks.MarkCold]
+// has declared cold. Each of these stays one SSTable and keeps its last use.
 func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*table,
 	marked []unreadRange) (
 	unread []unreadRange,

@@ -185,7 +185,8 @@ func TestKeysBetweenColdTablesStay(t *testing.T) {
 	writeKeys(t, db, append(hotKeys()[:1200], 10, 10_000)...)
 	mustCompact(t, db)
 	db.pass(t, 0)
-	if _, isHere, err := db.GetHere(nil, coldKey(3100)); !isHere || err != nil || db.Metrics().Tier.Tables != 3 {
+	_, isHere, err := db.Hooks().GetHere(nil, coldKey(3100))
+	if !isHere || err != nil || db.Metrics().Tier.Tables != 3 {
 		t.Errorf("a new key is on the disk: %v, %v; %+v", isHere, err, db.Metrics().Tier)
 	}
 }

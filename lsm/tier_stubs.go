@@ -39,12 +39,10 @@ var errStub = errors.New("only the stub of the value was read")
 
 // GetStub is like [DB.GetTo], but may append the value's stub (see Tier.Stub) to dst instead of the
 // value. It does so when that avoids a request to the object store, and then isStub is true.
-//
-// It is meant for the kvd server; programs that embed the engine use [DB.Get].
-func (db *DB) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
-	value, err = db.get(dst, key, readLocal, sstable.NoLimit)
+func (h Hooks) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
+	value, err = h.db.get(dst, key, readLocal, sstable.NoLimit)
 	if err == errRemote {
-		value, err = db.getRemote(dst, key, nil, readStubOrRemote, nil, sstable.NoLimit)
+		value, err = h.db.getRemote(dst, key, nil, readStubOrRemote, nil, sstable.NoLimit)
 	}
 	if err == errStub {
 		return value, true, nil

@@ -24,7 +24,7 @@ func firstBytes(dst, key, value []byte) []byte {
 func checkStubs(t *testing.T, db *DB) (stubs int) {
 	t.Helper()
 	for i := 0; i < 4000; i += 10 {
-		got, isStub, err := db.GetStub([]byte("before"), coldKey(i))
+		got, isStub, err := db.Hooks().GetStub([]byte("before"), coldKey(i))
 		want := coldValue(i)
 		if isStub {
 			want, stubs = want[:4], stubs+1
@@ -50,7 +50,7 @@ func TestStubsStayOnTheDisk(t *testing.T) {
 	o := coldOptions(disk, store)
 	o.Tier.Stub, o.FilterBitsPerKey = firstBytes, 1 // which lets most keys through
 	db := coldDB(t, "d", o)
-	if got, isStub, err := db.GetStub(nil, coldKey(2)); err != nil || isStub || len(got) != 500 {
+	if got, isStub, err := db.Hooks().GetStub(nil, coldKey(2)); err != nil || isStub || len(got) != 500 {
 		t.Errorf("a value on the disk: %d bytes, %t, %v", len(got), isStub, err)
 	}
 	moveAll(t, db)
@@ -65,7 +65,7 @@ func TestStubsStayOnTheDisk(t *testing.T) {
 	store.before = func(string, string) error { return tier.ErrAway }
 	for i := 1; i < 400; i += 2 {
 		_, err := db.Get(coldKey(i))
-		_, _, again := db.GetStub(nil, coldKey(i))
+		_, _, again := db.Hooks().GetStub(nil, coldKey(i))
 		if !errors.Is(err, ErrNotFound) || !errors.Is(again, ErrNotFound) {
 			t.Fatalf("key %d, which is not there: %v, %v", i, err, again)
 		}
@@ -73,7 +73,7 @@ func TestStubsStayOnTheDisk(t *testing.T) {
 	if _, err := db.Get(coldKey(2)); !errors.Is(err, ErrTierAway) {
 		t.Errorf("a value that is away: %v", err)
 	}
-	if _, _, err := db.GetStub(nil, coldKey(4)); !errors.Is(err, ErrTierAway) {
+	if _, _, err := db.Hooks().GetStub(nil, coldKey(4)); !errors.Is(err, ErrTierAway) {
 		t.Errorf("a value without a stub: %v", err)
 	}
 	store.before = nil
@@ -83,11 +83,11 @@ func TestStubsStayOnTheDisk(t *testing.T) {
 	b.Delete(coldKey(2))
 	b.DeleteRange(coldKey(6), coldKey(7))
 	check(t, db.Apply(&b, NoSync), db.Flush())
-	if got, isStub, err := db.GetStub(nil, coldKey(0)); err != nil || isStub || string(got) != "newer" {
+	if got, isStub, err := db.Hooks().GetStub(nil, coldKey(0)); err != nil || isStub || string(got) != "newer" {
 		t.Errorf("a value that was replaced: %q, %t, %v", got, isStub, err)
 	}
 	for _, i := range []int{2, 6} {
-		if _, _, err := db.GetStub(nil, coldKey(i)); !errors.Is(err, ErrNotFound) {
+		if _, _, err := db.Hooks().GetStub(nil, coldKey(i)); !errors.Is(err, ErrNotFound) {
 			t.Errorf("key %d, which was deleted: %v", i, err)
 		}
 	}

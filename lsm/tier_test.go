@@ -123,7 +123,7 @@ func TestColdTablesAreRead(t *testing.T) {
 		}
 	}
 	missed = store.count()
-	if _, isHere, err := db.GetHere(nil, coldKey(3000)); isHere || err != nil || store.count() > 0 {
+	if _, isHere, err := db.Hooks().GetHere(nil, coldKey(3000)); isHere || err != nil || store.count() > 0 {
 		t.Errorf("GetHere asks the store, or finds what it has: %v, %v", isHere, err)
 	}
 	if _, err := db.Get(coldKey(3000)); err != nil {

@@ -32,7 +32,7 @@ func TestTryApplyNeverWaits(t *testing.T) {
 		var b Batch
 		b.Put([]byte(key), make([]byte, 1000))
 		before := db.published.Seq()
-		done, err := db.TryApply(&b)
+		done, err := db.Hooks().TryApply(&b)
 		if done != want || err != nil {
 			t.Errorf("%s: done %v, %v", key, done, err)
 		}
@@ -58,7 +58,7 @@ func TestTryApplyNeverWaits(t *testing.T) {
 	for range 100 {
 		var b Batch
 		b.Put([]byte("fill"), make([]byte, 1000))
-		done, err := db.TryApply(&b)
+		done, err := db.Hooks().TryApply(&b)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -82,16 +82,16 @@ func TestTryApplyNeverWaits(t *testing.T) {
 	try("there is a new memtable", true)
 	var long Batch
 	long.Put(make([]byte, MaxKeyBytes+1), nil)
-	if done, err := db.TryApply(&long); !done || !isKeySize(err) {
+	if done, err := db.Hooks().TryApply(&long); !done || !isKeySize(err) {
 		t.Errorf("a long key: %v, %v", done, err)
 	}
-	if done, err := db.TryApply(new(Batch)); !done || err != nil {
+	if done, err := db.Hooks().TryApply(new(Batch)); !done || err != nil {
 		t.Errorf("nothing: %v, %v", done, err)
 	}
 	mustClose(t, db)
 	var b Batch
 	b.Put([]byte("late"), nil)
-	if done, err := db.TryApply(&b); !done || !errors.Is(err, ErrClosed) {
+	if done, err := db.Hooks().TryApply(&b); !done || !errors.Is(err, ErrClosed) {
 		t.Errorf("after Close: %v, %v", done, err)
 	}
 }
@@ -103,7 +103,7 @@ func TestTryApplyReadOnly(t *testing.T) {
 	db := mustOpen(t, "data", Options{FS: mem, ReadOnly: true})
 	var b Batch
 	b.Put([]byte("k"), nil)
-	if done, err := db.TryApply(&b); !done || !errors.Is(err, ErrReadOnly) {
+	if done, err := db.Hooks().TryApply(&b); !done || !errors.Is(err, ErrReadOnly) {
 		t.Errorf("%v, %v", done, err)
 	}
 	mustClose(t, db)
@@ -114,7 +114,7 @@ func TestTryApplyLarge(t *testing.T) {
 	db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 	var b Batch
 	b.Put([]byte("k"), make([]byte, MaxValueBytes))
-	if done, err := db.TryApply(&b); done || err != nil {
+	if done, err := db.Hooks().TryApply(&b); done || err != nil {
 		t.Errorf("%v, %v", done, err)
 	}
 	mustClose(t, db)
@@ -134,7 +134,7 @@ func TestSyncWhileWritesAreRefused(t *testing.T) {
 	db := mustOpen(t, "data", Options{FS: fsys})
 	var b, nothing Batch
 	b.Put([]byte("k"), []byte("v"))
-	if done, err := db.TryApply(&b); !done || err != nil {
+	if done, err := db.Hooks().TryApply(&b); !done || err != nil {
 		t.Fatalf("%v, %v", done, err)
 	}
 	broken.Store(true)
@@ -182,7 +182,7 @@ func TestSyncAcrossAReplacedLog(t *testing.T) {
 	commitAndFillDisk := func(b *Batch) (done bool, err error) {
 		pauseIO.Lock()
 		defer pauseIO.Unlock()
-		done, err = db.TryApply(b)
+		done, err = db.Hooks().TryApply(b)
 		full.Store(done)
 		return done, err
 	}
@@ -212,7 +212,7 @@ func TestSyncAcrossAReplacedLog(t *testing.T) {
 			t.Errorf("round %d: after a power cut: %q, %v", round, v, err)
 		}
 		mustClose(t, after)
-		for done = false; !done; done, err = db.TryApply(&b) {
+		for done = false; !done; done, err = db.Hooks().TryApply(&b) {
 			time.Sleep(time.Millisecond)
 		}
 		if err != nil {

@@ -7,9 +7,10 @@ import (
 	"testing"
 
 	"kvd/lsm/vfs"
+	"kvd/sstable"
 )
 
-// TryGet answers from memory, also for absent keys, and reports that it is not done if it would
+// TryGetAtMost answers from memory, also for absent keys, and reports that it is not done if it would
 // have to read a file.
 func TestTryGetReadsNoFile(t *testing.T) {
 	var reads atomic.Int64
@@ -39,14 +40,15 @@ func TestTryGetReadsNoFile(t *testing.T) {
 	try := func(key []byte, wantDone bool, want string, wantErr error) {
 		t.Helper()
 		before := reads.Load()
-		got, done, err := db.TryGet([]byte("dst "), key)
+		got, done, err := db.Hooks().TryGetAtMost([]byte("dst "), key, sstable.NoLimit)
 		if done != wantDone || !errors.Is(err, wantErr) || string(got) != "dst "+want {
 			t.Errorf("%s: %q, %v, %v", key, got, done, err)
 		}
 		if n := reads.Load() - before; n != 0 {
 			t.Errorf("%s: %d reads", key, n)
 		}
-		if n := testing.AllocsPerRun(10, func() { _, _, _ = db.TryGet(got[:0], key) }); n != 0 {
+		get := func() { _, _, _ = db.Hooks().TryGetAtMost(got[:0], key, sstable.NoLimit) }
+		if n := testing.AllocsPerRun(10, get); n != 0 {
 			t.Errorf("%s: %v allocations", key, n)
 		}
 	}
@@ -54,7 +56,7 @@ func TestTryGetReadsNoFile(t *testing.T) {
 	try(key(7), true, "", ErrNotFound)
 	try([]byte("key00007x"), true, "", ErrNotFound) // says the filter, with this key for certain
 	try(key(500), false, "", nil)
-	if _, isHere, err := db.GetHere(nil, key(500)); !isHere || err != nil {
+	if _, isHere, err := db.Hooks().GetHere(nil, key(500)); !isHere || err != nil {
 		t.Fatal(isHere, err)
 	}
 	try(key(500), true, "value 500", nil)
@@ -64,7 +66,7 @@ func TestTryGetReadsNoFile(t *testing.T) {
 	if err := db.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, done, err := db.TryGet(nil, key(0)); !done || !errors.Is(err, ErrClosed) {
+	if _, done, err := db.Hooks().TryGetAtMost(nil, key(0), sstable.NoLimit); !done || !errors.Is(err, ErrClosed) {
 		t.Errorf("closed: %v, %v", done, err)
 	}
 }

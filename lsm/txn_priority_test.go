@@ -45,7 +45,7 @@ func TestUpdateIsNotStarvedAndStallsNoUnrelatedWriter(t *testing.T) {
 		"try": func(db *DB, key []byte) error {
 			var b Batch
 			b.Put(key, nil)
-			_, err := db.TryApply(&b)
+			_, err := db.Hooks().TryApply(&b)
 			return err
 		},
 		"ingest": func(db *DB, key []byte) error {

@@ -12,6 +12,7 @@ import (
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
+	"kvd/sstable"
 )
 
 // separatedDB is a database with value files, and a model of its contents.
@@ -240,10 +241,11 @@ func TestCompactOfNarrowRangeLeavesValueFiles(t *testing.T) {
 
 func TestLimitsOfLookupsApplyToSeparatedValues(t *testing.T) {
 	withSeparatedDB(t, func(s *separatedDB) {
-		if value, done, err := s.TryGet([]byte("x"), separatedKey(1)); string(value) != "x" || done || err != nil {
-			s.t.Errorf("TryGet of an uncached value returns %d bytes, %v, %v", len(value), done, err)
+		value, done, err := s.Hooks().TryGetAtMost([]byte("x"), separatedKey(1), sstable.NoLimit)
+		if string(value) != "x" || done || err != nil {
+			s.t.Errorf("TryGetAtMost of an uncached value returns %d bytes, %v, %v", len(value), done, err)
 		}
-		_, err := s.GetAtMost(nil, separatedKey(1), separatedBytes-1)
+		_, err = s.Hooks().GetAtMost(nil, separatedKey(1), separatedBytes-1)
 		if e, ok := err.(*LimitError); !ok || e.Bytes != separatedBytes {
 			s.t.Errorf("GetAtMost returns %v", err)
 		}

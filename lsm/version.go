@@ -45,7 +45,7 @@ type table struct {
 // DB.readers, which keeps what they read from being freed (see package rcu). Such a section must
 // not wait for an object store.
 //
-// A stub is a local summary of a remote value, which suffices for some callers; see DB.GetStub.
+// A stub is a local summary of a remote value, which suffices for some callers; see Hooks.GetStub.
 type readTier uint8
 
 const (

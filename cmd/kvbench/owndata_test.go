@@ -68,7 +68,7 @@ func TestEmbeddedTargetRefusesTheDatabaseOfAnApplication(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(db.SetApplicationID(id), db.Close()); err != nil {
+		if err := errors.Join(db.Hooks().SetApplicationID(id), db.Close()); err != nil {
 			t.Fatal(err)
 		}
 		code, _, stderr := kvbench(t, "readrandom", "--keys", "1", "--ops", "1", "--target", "embedded:"+dir)

@@ -162,7 +162,7 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 		return nil, err
 	}
 
-	disk, err := db.DiskNumber()
+	disk, err := db.Hooks().DiskNumber()
 	if err != nil {
 		return nil, err
 	}

@@ -89,7 +89,7 @@ func TestClusterDatabaseIsRecognized(t *testing.T) {
 					string(replica.TombstoneKey(5, []byte("k"))), "", string(replica.DroppedKey(6)), "epoch  7")
 			}
 			if !hasAppID {
-				if err := db.SetApplicationID(0); err != nil {
+				if err := db.Hooks().SetApplicationID(0); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -122,7 +122,7 @@ func TestEmptyDatabaseCanChangeOwner(t *testing.T) {
 	if _, err := cluster.New(db, cluster.Options{Self: "Mand", Placement: mandPlacement(t)}); err != nil {
 		t.Errorf("an empty standalone database: %v", err)
 	}
-	if err := db.SetApplicationID(1); err != nil {
+	if err := db.Hooks().SetApplicationID(1); err != nil {
 		t.Fatal(err)
 	}
 	if err := ClaimAlone(db); !errors.Is(err, standalone.ErrOtherProgram) {

@@ -12,7 +12,7 @@ import (
 // requests of the node, for at most a quarter of the time until the deadline of ctx.
 func (n *Node) InBackground(ctx context.Context) context.Context {
 	began := time.Now()
-	return n.db.WithYield(ctx, func(step context.Context, worked time.Duration) {
+	return n.db.Hooks().WithYield(ctx, func(step context.Context, worked time.Duration) {
 		if !sender.IsUrgent(ctx, began, time.Now()) {
 			n.background.YieldBulk(step, worked)
 		}

@@ -63,7 +63,7 @@ func (s Storage) objectKey(part ring.Partition, key []byte) []byte {
 	if s.node.member != nil {
 		return replica.DataKey(part, key)
 	}
-	return standalone.EngineKey(s.node.db.ApplicationID(), key)
+	return standalone.EngineKey(s.node.db.Hooks().ApplicationID(), key)
 }
 
 // partitions returns the number of ranges into which the keys with one prefix are divided.

@@ -54,7 +54,7 @@ func TestStandaloneLayouts(t *testing.T) {
 		}
 
 		// A salvage without a manifest loses the application ID.
-		if err := errors.Join(db.SetApplicationID(0), RecognizeObjects(db), ClaimAlone(db)); err != nil {
+		if err := errors.Join(db.Hooks().SetApplicationID(0), RecognizeObjects(db), ClaimAlone(db)); err != nil {
 			t.Fatal(err)
 		}
 		if standalone.Open(db, standalone.Options{}).HasObjectLayout() != (layout == "objects") {
@@ -107,7 +107,7 @@ func TestConversionSurvivesLostManifest(t *testing.T) {
 	}
 	forget := func() {
 		t.Helper()
-		if err := errors.Join(g.db.SetApplicationID(0), RecognizeObjects(g.db)); err != nil {
+		if err := errors.Join(g.db.Hooks().SetApplicationID(0), RecognizeObjects(g.db)); err != nil {
 			t.Fatal(err)
 		}
 	}

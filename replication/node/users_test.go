@@ -77,7 +77,7 @@ func TestAuthenticationKeepsTheFeatureLevel(t *testing.T) {
 func TestUsersSurviveCheckpointAndConversion(t *testing.T) {
 	fsys := vfs.NewMem()
 	db, node := openWithUsers(t, fsys, "/db")
-	unprotected := db.ApplicationID()
+	unprotected := db.Hooks().ApplicationID()
 	token := protect(t, usersOf(node))
 	if err := node.Checkpoint("/copy"); err != nil {
 		t.Fatal(err)
@@ -88,14 +88,14 @@ func TestUsersSurviveCheckpointAndConversion(t *testing.T) {
 
 	copied, restored := openWithUsers(t, fsys, "/copy")
 	expectProtected(t, "in a checkpoint", restored.Guard(), token)
-	if copied.ApplicationID() == unprotected {
+	if copied.Hooks().ApplicationID() == unprotected {
 		t.Error("older versions would serve the checkpoint")
 	}
 	if _, err := cluster.New(copied, cluster.Options{Self: "n1", Placement: fixture.Placement(3, 3, 0)}); err == nil {
 		t.Error("a node has joined a cluster and discarded its users")
 	}
 	if _, err := usersOf(restored).Change(t.Context(), access.Change{Do: access.Disable}); err != nil ||
-		copied.ApplicationID() != unprotected {
+		copied.Hooks().ApplicationID() != unprotected {
 		t.Errorf("older versions cannot open the database after disabling: %v", err)
 	}
 
@@ -153,7 +153,7 @@ func TestStandaloneNodeWithCorruptUsersFailsClosed(t *testing.T) {
 		}
 		expectProtected(t, "after a reset", node.Guard(), token)
 	}
-	if err := errors.Join(db.SetApplicationID(0), RecognizeObjects(db)); err != nil {
+	if err := errors.Join(db.Hooks().SetApplicationID(0), RecognizeObjects(db)); err != nil {
 		t.Fatal(err)
 	}
 	expectProtected(t, "after the loss of the manifest", New(db, Options{}).Guard(), token)

@@ -43,7 +43,7 @@ func TestConversionAppliesTierOptions(t *testing.T) {
 		if err := errors.Join(s.db.Flush(), s.db.Compact(ctx, nil, nil), ctx.Err()); err != nil {
 			t.Fatalf("the object has no stub: %v; %+v", err, s.Status().Engine.Tier)
 		}
-		_, isStub, err = s.db.GetStub(nil, object)
+		_, isStub, err = s.db.Hooks().GetStub(nil, object)
 		check(t, err)
 	}
 	check(t, errors.Join(s.Close(), <-ran))

@@ -26,7 +26,7 @@ func TestStandaloneNodeRisesUnlessHeld(t *testing.T) {
 		wantKey(t, s, "k")
 		// Version 1.2 opens only the IDs that it knows.
 		const knownID = 0x7379656b2d64766b | lsm.ApplicationOnly
-		level, id := standalone.Open(s.db, standalone.Options{}).Level(), s.db.ApplicationID()
+		level, id := standalone.Open(s.db, standalone.Options{}).Level(), s.db.Hooks().ApplicationID()
 		if level != c.want || (id == knownID) != (level == ring.BaseLevel) {
 			t.Errorf("start %d: level %d, ID %x", i, level, id)
 		}

@@ -172,7 +172,7 @@ func isSameProcess(a, b *wire.Ring) bool {
 // recordAddress makes one attempt to change the address. The node asks another member to make the
 // change, and only one that has admitted it as a peer, which no member does for a copy.
 func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *wire.Ring) error {
-	disk, err := c.db.DiskNumber()
+	disk, err := c.db.Hooks().DiskNumber()
 	if err != nil {
 		return err
 	}

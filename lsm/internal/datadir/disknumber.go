@@ -15,7 +15,7 @@ import (
 const diskFormat = "kvd-disk"
 
 // A disk number is a random number that identifies one data directory. Unlike the database ID, it
-// is not copied to a checkpoint; see DiskName and lsm.DB.DiskNumber.
+// is not copied to a checkpoint; see DiskName and lsm.Hooks.DiskNumber.
 
 // ReadDiskNumber returns the disk number of a database, or 0 if it needs a new one: the file is
 // missing, belongs to another database, or is corrupt. It fails for a file that the engine may not

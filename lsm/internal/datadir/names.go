@@ -26,7 +26,7 @@ import (
 //	CURRENT.tmp        the next CURRENT while it is being written; removed by Open
 //	NNNNNN.wal.tmp     a WAL segment that is being prepared; removed by Open
 //	CURRENT.restoring  CURRENT, until a restore from a backup has written all other files
-//	disk               the disk number, once DB.DiskNumber has been called
+//	disk               the disk number, once Hooks.DiskNumber has been called
 //	reserve-ballast    space that is released when the disk is full; see package disk
 //	reserve-0, -1      a small record that can be overwritten on a full disk; see ReserveNames
 //	objects.tmp        the cache of remote SSTables; unlinked as soon as it is open

@@ -59,7 +59,7 @@ type SalvageReport struct {
 	Notes []kv.CorruptError
 }
 
-// Destination is the new database that Salvage fills. *lsm.DB implements it.
+// Destination is the new database that Salvage fills.
 type Destination interface {
 	SetApplicationID(manifest.ApplicationID) error
 	Apply(*kv.Batch, kv.Durability) error

@@ -45,10 +45,10 @@ func kindOf(id lsm.ApplicationID) lsm.ApplicationID {
 // a cluster. Versions that predate this layout refuse to open it. A database that already has keys
 // or an application ID is left unchanged.
 func InitStandalone(db *lsm.DB) error {
-	if db.ApplicationID() != 0 || !IsEmpty(db) {
+	if db.Hooks().ApplicationID() != 0 || !IsEmpty(db) {
 		return nil
 	}
-	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
+	return db.Hooks().SetApplicationID(objectsID | lsm.ApplicationOnly)
 }
 
 // CheckRecords returns an error while an internal record of a standalone node is in an object store
@@ -65,7 +65,7 @@ func CheckRecords(db *lsm.DB) error {
 }
 
 // hasObjects reports whether db has the object layout of a standalone node.
-func hasObjects(db *lsm.DB) bool { return layoutOf(db.ApplicationID()).isObjects }
+func hasObjects(db *lsm.DB) bool { return layoutOf(db.Hooks().ApplicationID()).isObjects }
 
 // RecognizeObjects restores the application ID of a database that has lost its manifest. It does so
 // if all entries fit the layout of a convertible standalone node, or of a converted one.
@@ -74,7 +74,7 @@ func RecognizeObjects(db *lsm.DB) error {
 	isConverting := err == nil
 	// A converted node has a member's metadata, and may still have records of the standalone node.
 	if hasMemberMetadata(db) && (isConverting || hasUnconvertedObjects(db)) {
-		return db.SetApplicationID(memberID)
+		return db.Hooks().SetApplicationID(memberID)
 	}
 
 	it := db.NewIter(lsm.IterOptions{})
@@ -95,7 +95,7 @@ func RecognizeObjects(db *lsm.DB) error {
 		return err
 	}
 	// The feature level was lost too, and the data may have the formats of the highest.
-	return db.SetApplicationID(objectsID | lsm.ApplicationOnly | newFeaturesBit)
+	return db.Hooks().SetApplicationID(objectsID | lsm.ApplicationOnly | newFeaturesBit)
 }
 
 // isStandaloneRecord reports whether an entry is an internal record of a standalone node. During a
@@ -138,7 +138,7 @@ var ErrOtherProgram = errors.New("the data directory belongs to another program"
 // data stays accessible.
 func CheckUnowned(db *lsm.DB) error {
 	isMember := false
-	switch kindOf(db.ApplicationID()) {
+	switch kindOf(db.Hooks().ApplicationID()) {
 	case plainID, objectsID, guardedID: // the database of a standalone node
 	case memberID:
 		_, err := db.Get(replica.IdentityKey)
@@ -176,7 +176,7 @@ func ClaimStandalone(db *lsm.DB) error {
 	if _, err := db.Get(replica.IdentityKey); !errors.Is(err, lsm.ErrNotFound) {
 		id |= lsm.ApplicationOnly
 	}
-	return db.SetApplicationID(id)
+	return db.Hooks().SetApplicationID(id)
 }
 
 // ClaimForCluster marks db as the database of the cluster member self. It returns the node's last
@@ -185,7 +185,7 @@ func ClaimStandalone(db *lsm.DB) error {
 func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	isOurs := false
 	id := memberID
-	switch kindOf(db.ApplicationID()) {
+	switch kindOf(db.Hooks().ApplicationID()) {
 	case plainID:
 		isOurs = IsEmpty(db)
 	case objectsID: // accepted if it has only the internal records that deleted values leave behind
@@ -195,7 +195,7 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	case guardedID: // refused even without data, because joining a cluster would discard its users
 	case memberID:
 		isOurs = true
-		id = db.ApplicationID()
+		id = db.Hooks().ApplicationID()
 	case 0:
 		isOurs = HasOnlyClusterRecords(db)
 	default:
@@ -210,7 +210,7 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	if last, err = replica.ClaimStore(replica.EngineStore{DB: db}, self); err != nil {
 		return 0, err
 	}
-	return last, db.SetApplicationID(id)
+	return last, db.Hooks().SetApplicationID(id)
 }
 
 // hasMemberMetadata reports whether db has all the records that a cluster member writes before any

@@ -26,10 +26,10 @@ func levelOf(id lsm.ApplicationID) uint64 {
 // reports whether it was lower. It must be called before Open. The plain layout has no room for new
 // formats, and may belong to another program too, so it keeps its level.
 func RaiseLevel(db *lsm.DB) (hasRisen bool, err error) {
-	id := db.ApplicationID()
+	id := db.Hooks().ApplicationID()
 	if !hasObjects(db) || levelOf(id) == ring.Features {
 		return false, nil
 	}
-	err = db.SetApplicationID(id | newFeaturesBit)
+	err = db.Hooks().SetApplicationID(id | newFeaturesBit)
 	return err == nil, err
 }

@@ -87,7 +87,7 @@ func (s *Store) configureJournal() (err error) {
 		return nil
 	}
 
-	f.disk, err = s.db.DiskNumber()
+	f.disk, err = s.db.Hooks().DiskNumber()
 	if err != nil {
 		return err
 	}

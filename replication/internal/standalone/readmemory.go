@@ -68,7 +68,7 @@ func WithReadLimit(ctx context.Context, limit int) context.Context {
 // engine reports the size of a value that exceeds the limit, and get then reserves and tries again.
 func (s *Store) get(ctx context.Context, m *readMemory, dst, storageKey []byte) ([]byte, error) {
 	for limit := max(replica.MaxInlineBytes, int(m.held/readCopies)); ; {
-		value, err := s.db.GetAtMost(dst, storageKey, limit)
+		value, err := s.db.Hooks().GetAtMost(dst, storageKey, limit)
 		large, isLarge := err.(*lsm.LimitError)
 		if !isLarge {
 			return value, err

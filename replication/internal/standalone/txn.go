@@ -165,7 +165,7 @@ func (t *Txn) read(key []byte) storedState {
 			limit = maxNoWaitValueBytes
 		}
 
-		t.buf, done, err = t.s.db.TryGetAtMost(withKey, storageKey, limit)
+		t.buf, done, err = t.s.db.Hooks().TryGetAtMost(withKey, storageKey, limit)
 		switch {
 		case t.noWait && !done:
 			t.err = localtxn.ErrWouldBlock

@@ -99,7 +99,7 @@ func (t *Txn) prefetch() {
 	for i, key := range t.uncached {
 		names[i] = t.s.lower(key) // its storage key, encoded like the lower bound of a range
 	}
-	t.s.db.Prefetch(names, maxNoWaitValueBytes)
+	t.s.db.Hooks().Prefetch(names, maxNoWaitValueBytes)
 }
 
 // errUncached aborts an attempt of a transaction that would have read from disk under the lock.

@@ -83,7 +83,7 @@ func LoadUsers(db *lsm.DB) (p *access.Policy, err error) {
 	return p, nil
 }
 
-func isGuarded(db *lsm.DB) bool { return kindOf(db.ApplicationID()) == guardedID }
+func isGuarded(db *lsm.DB) bool { return kindOf(db.Hooks().ApplicationID()) == guardedID }
 
 // setGuarded records in the application ID whether authentication is enabled; see appid.go.
 func setGuarded(db *lsm.DB, isGuarded bool) error {
@@ -91,7 +91,8 @@ func setGuarded(db *lsm.DB, isGuarded bool) error {
 	if isGuarded {
 		kind = guardedID
 	}
-	return db.SetApplicationID(kind | lsm.ApplicationOnly | db.ApplicationID()&newFeaturesBit)
+	features := db.Hooks().ApplicationID() & newFeaturesBit
+	return db.Hooks().SetApplicationID(kind | lsm.ApplicationOnly | features)
 }
 
 // Policy returns the current policy. It reads the database again if that has failed before.

@@ -41,7 +41,7 @@ func TestRestoreFailsIfRulesAreUnreadable(t *testing.T) {
 
 func TestSalvageReportsPossibleLossOfRules(t *testing.T) {
 	db := openStandalone(t)
-	userKey := node.EngineKey(db.ApplicationID(), []byte("z"))
+	userKey := node.EngineKey(db.Hooks().ApplicationID(), []byte("z"))
 	for _, c := range []struct {
 		to    []byte
 		notes int

@@ -124,7 +124,7 @@ func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 	}
 
 	err = errors.Join(err, recoverRecords(r, db))
-	id := db.ApplicationID()
+	id := db.Hooks().ApplicationID()
 	for i := range r.Losses {
 		l := &r.Losses[i]
 		l.From, _ = node.UserPair(id, l.From, nil)
@@ -153,7 +153,7 @@ func recoverRecords(r *lsm.SalvageReport, db *lsm.DB) error {
 
 	// The internal records, which include the rules, sort after all user keys. That applies to the
 	// current layout, which CanGrow identifies; a legacy database has no rules.
-	userKeysEnd := kv.AppendPrefixEnd(nil, node.EngineKey(db.ApplicationID(), nil))
+	userKeysEnd := kv.AppendPrefixEnd(nil, node.EngineKey(db.Hooks().ApplicationID(), nil))
 	reachesRecords := func(l lsm.Loss) bool {
 		return l.To == nil || bytes.Compare(l.To, userKeysEnd) >= 0
 	}

@@ -71,7 +71,7 @@ func (t *Task) beginSlice() {
 }
 
 // YieldCompaction is Task.Yield for a compaction that has worked for the given time; see
-// lsm.DB.SetCompactionYield. It waits only once, so that the engine can check again whether the
+// lsm.Hooks.SetCompactionYield. It waits only once, so that the engine can check again whether the
 // compaction has become urgent.
 func (s *Scheduler) YieldCompaction(ctx context.Context, worked time.Duration) {
 	now := time.Now()
@@ -79,7 +79,8 @@ func (s *Scheduler) YieldCompaction(ctx context.Context, worked time.Duration) {
 	s.waitOnce(ctx, Compaction, now)
 }
 
-// YieldBulk is like YieldCompaction, for work that an operator has requested; see lsm.DB.WithYield.
+// YieldBulk is like YieldCompaction, for work that an operator has requested; see
+// lsm.Hooks.WithYield.
 func (s *Scheduler) YieldBulk(ctx context.Context, worked time.Duration) {
 	now := time.Now()
 	s.charge(Bulk, now, worked)

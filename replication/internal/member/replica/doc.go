@@ -52,7 +52,7 @@
 //
 //   - An incarnation is a number that increases with each start of a node. It keeps the node from
 //     assigning a dot twice; see incarnation.go and actor.go.
-//   - The disk ID is a number that identifies a data directory; see lsm.DB.DiskNumber. A stored
+//   - The disk ID is a number that identifies a data directory; see lsm.Hooks.DiskNumber. A stored
 //     record with another disk ID has come from a copy, such as a backup, and may be outdated.
 //   - A fallback replica stores a write, with a hint, in place of an owner that is unreachable.
 //   - The partition epoch (Work.Epoch) is the topology epoch in which a partition's replicas last

@@ -167,7 +167,7 @@ func (c *ExpiryCursor) Prefetch(store Store, name []byte) bool {
 	// Other stores have only TryGet, which declines any read that would block.
 	isLocal := false
 	if engine, ok := store.(EngineStore); ok {
-		_, isLocal, _ = engine.DB.GetHere(nil, name)
+		_, isLocal, _ = engine.DB.Hooks().GetHere(nil, name)
 	} else {
 		_, isLocal, _ = store.TryGet(nil, name)
 	}

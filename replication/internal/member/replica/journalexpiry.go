@@ -273,7 +273,7 @@ func GetLocal(store Store, name []byte) ([]byte, error) {
 	if !isEngine {
 		return store.Get(nil, name)
 	}
-	data, isLocal, err := engine.DB.GetHere(nil, name)
+	data, isLocal, err := engine.DB.Hooks().GetHere(nil, name)
 	if !isLocal {
 		return nil, lsm.ErrTierAway
 	}

@@ -73,7 +73,7 @@ func Prefetch(db *lsm.DB, all []*Work) {
 			names = append(names, buffer[at:])
 		}
 	}
-	db.Prefetch(names, MaxInlineBytes)
+	db.Hooks().Prefetch(names, MaxInlineBytes)
 }
 
 // DoSmall is like Replica.Do, unless w reads or writes large objects. It then does nothing, and
@@ -132,7 +132,7 @@ func (st *objectStore) readSmall(part ring.Partition, key []byte) (version.Objec
 	if !isEngine {
 		return st.read(part, key)
 	}
-	data, err := s.DB.GetAtMost(nil, DataKey(part, key), MaxInlineBytes)
+	data, err := s.DB.Hooks().GetAtMost(nil, DataKey(part, key), MaxInlineBytes)
 	return decodeStored(data, err, part, key)
 }
 

@@ -21,7 +21,7 @@ type Reserve interface {
 }
 
 // reserve is unexported because EngineStore is part of the public API and Reserve is not.
-func (s EngineStore) reserve() Reserve { return s.DB.Reserve() }
+func (s EngineStore) reserve() Reserve { return s.DB.Hooks().Reserve() }
 
 // reserveOf returns the reserve of s, or nil if it has none.
 func reserveOf(s Store) Reserve {

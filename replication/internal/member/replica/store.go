@@ -43,12 +43,12 @@ func (s EngineStore) Get(dst, key []byte) ([]byte, error) { return s.DB.GetTo(ds
 
 // TryGet also declines a large value, because its reader must first reserve memory.
 func (s EngineStore) TryGet(dst, key []byte) (value []byte, done bool, err error) {
-	return s.DB.TryGetAtMost(dst, key, MaxInlineBytes)
+	return s.DB.Hooks().TryGetAtMost(dst, key, MaxInlineBytes)
 }
 
 func (s EngineStore) Apply(b *lsm.Batch) error { return s.DB.Apply(b, lsm.NoSync) }
 
-func (s EngineStore) TryApply(b *lsm.Batch) (bool, error) { return s.DB.TryApply(b) }
+func (s EngineStore) TryApply(b *lsm.Batch) (bool, error) { return s.DB.Hooks().TryApply(b) }
 
 // Sync applies an empty batch, which the engine treats as a barrier after all earlier writes.
 // Concurrent callers share one sync of the WAL. The earlier writes are visible and may yet become

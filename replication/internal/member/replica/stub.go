@@ -28,13 +28,13 @@ func ObjectStub(dst, key, value []byte) []byte {
 	return o.AppendStub(dst)
 }
 
-// stubStore is a Store that may have local stubs of remote values; see lsm.DB.GetStub.
+// stubStore is a Store that may have local stubs of remote values; see lsm.Hooks.GetStub.
 type stubStore interface {
 	GetStub(dst, key []byte) (value []byte, isStub bool, err error)
 }
 
 func (s EngineStore) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
-	return s.DB.GetStub(dst, key)
+	return s.DB.Hooks().GetStub(dst, key)
 }
 
 // errNeedsValues aborts a stub-based write that would keep one of the old values. The write has had

@@ -10,15 +10,17 @@ import "kvd/replication/ring"
 //
 // The engine calls data cold if it is in the object store, or is marked to be moved there.
 
-// tieredStore is a Store that moves marked key ranges to an object store; see lsm.DB.MarkCold.
+// tieredStore is a Store that moves marked key ranges to an object store; see lsm.Hooks.MarkCold.
 type tieredStore interface {
 	MarkCold(lower, upper []byte, size int)
 	IsBehindMarks() bool
 }
 
-func (s EngineStore) MarkCold(lower, upper []byte, size int) { s.DB.MarkCold(lower, upper, size) }
+func (s EngineStore) MarkCold(lower, upper []byte, size int) {
+	s.DB.Hooks().MarkCold(lower, upper, size)
+}
 
-func (s EngineStore) IsBehindMarks() bool { return s.DB.IsBehindMarks() }
+func (s EngineStore) IsBehindMarks() bool { return s.DB.Hooks().IsBehindMarks() }
 
 // coldIter is a StoreIter that reports whether its current pair is remote; see lsm.Iter.IsCold.
 type coldIter interface{ IsCold() bool }
