@@ -57,9 +57,9 @@ func (r *registers) respond(node ring.NodeID, op *wire.Op) []byte {
 	have := r.keys[string(op.Key)]
 	switch {
 	case !strings.HasPrefix(string(op.Key), "l/"):
-		return wire.AppendOpError(nil, wire.ErrNotLinearizable, false)
+		return wire.AppendOpError(nil, wire.ErrNotLinearizable)
 	case node != r.leader:
-		return wire.AppendOpError(nil, &wire.NotLeaderError{Node: r.leader.Number()}, false)
+		return wire.AppendOpError(nil, &wire.NotLeaderError{Node: r.leader.Number()})
 	case op.Kind == wire.KindRead:
 		return wire.AppendReadOutcome(nil, op, &have)
 	}
@@ -67,7 +67,7 @@ func (r *registers) respond(node ring.NodeID, op *wire.Op) []byte {
 	met := map[wire.If]bool{wire.Always: true, wire.IfAbsent: !have.HasValue, wire.IfPresent: have.HasValue,
 		wire.IfValue: have.HasValue && bytes.Equal(have.Value, m.Have), wire.IfVersion: have.Version == m.At}
 	if !met[m.If] {
-		return wire.AppendOpError(nil, &wire.ConditionError{Outcome: have}, true)
+		return wire.AppendOpWriteError(nil, &wire.ConditionError{Outcome: have})
 	}
 	r.last++
 	next := wire.Outcome{Version: r.last, Node: r.leader.Number(), HasValue: true, Value: bytes.Clone(m.Value),
@@ -78,7 +78,7 @@ func (r *registers) respond(node ring.NodeID, op *wire.Op) []byte {
 	case wire.DoAdd:
 		n, err := strconv.ParseInt(string(have.Value), 10, 64)
 		if have.HasValue && err != nil {
-			return wire.AppendOpError(nil, wire.ErrNoNumber, true)
+			return wire.AppendOpWriteError(nil, wire.ErrNoNumber)
 		}
 		next.Value = strconv.AppendInt(nil, n+m.By, 10)
 	}

@@ -176,7 +176,7 @@ func TestRingRefreshWithSeedDown(t *testing.T) {
 	serve := servesAll(scriptedRing(2, "b", "a"))
 	other := &scriptedNode{respond: func(op wire.Op) []byte {
 		if op.Kind != wire.KindRing && op.Epoch != 2 {
-			return wire.AppendOpError(nil, &wire.EpochError{Have: op.Epoch, Want: 2}, false)
+			return wire.AppendOpError(nil, &wire.EpochError{Have: op.Epoch, Want: 2})
 		}
 		return serve(op)
 	}}
@@ -201,7 +201,7 @@ func TestOutdatedRingDelaysNoRequest(t *testing.T) {
 		serve := servesAll(scriptedRing(2, "a"))
 		node.respond = func(op wire.Op) []byte {
 			if op.Kind != wire.KindRing && op.Epoch == 1 {
-				return wire.AppendOpError(nil, &wire.EpochError{Have: 1, Want: 2}, false)
+				return wire.AppendOpError(nil, &wire.EpochError{Have: 1, Want: 2})
 			}
 			return serve(op)
 		}
@@ -239,7 +239,7 @@ func TestUnavailableOutranksConnectionError(t *testing.T) {
 			if op.Kind == wire.KindRing {
 				return ring
 			}
-			return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2, Got: 1}, false)
+			return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2, Got: 1})
 		}}}, "a")
 		c.Timeout = 100 * time.Millisecond
 		_, err := c.Put(t.Context(), []byte("k"), []byte("v"), WriteOptions{})
@@ -258,9 +258,9 @@ func TestTimeoutKeepsEarlierError(t *testing.T) {
 			case op.Kind == wire.KindRing:
 				return ring
 			case time.Since(began) < 100*time.Millisecond:
-				return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2, Got: 1}, false)
+				return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2, Got: 1})
 			}
-			return wire.AppendOpError(nil, context.DeadlineExceeded, false)
+			return wire.AppendOpError(nil, context.DeadlineExceeded)
 		}}}, "a")
 		c.Timeout = time.Second
 		_, err := c.Get(t.Context(), []byte("k"), ReadOptions{})
@@ -283,7 +283,7 @@ func TestPutAllDeduplicatesErrors(t *testing.T) {
 			if op.Kind == wire.KindRing {
 				return ring
 			}
-			return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2, Got: 1}, false)
+			return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2, Got: 1})
 		}}}, "a")
 		c.Timeout = 100 * time.Millisecond
 		pairs := make([]Pair, bulkConcurrency)

@@ -21,7 +21,7 @@ func refusingCluster(t *testing.T, err error) (*ClusterClient, *atomic.Int32) {
 			return ring
 		}
 		refused.Add(1)
-		return wire.AppendOpError(nil, err, false)
+		return wire.AppendOpError(nil, err)
 	}
 	return scriptedClient(t, map[string]*scriptedNode{"a": {respond: response}, "b": {respond: response}}, "a"), refused
 }

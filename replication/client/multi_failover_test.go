@@ -274,7 +274,7 @@ func TestStoppedPutAllReportsAnUnknownOutcome(t *testing.T) {
 		n := &multiNode{ring: ringWithAttempts(t), result: func(string, int) error { return wire.ErrDenied }}
 		n.replace = func(resp []byte) ([]byte, error) {
 			if requests.Add(1) == 1 {
-				return wire.AppendError(nil, wire.ErrUnauthenticated, false), nil
+				return wire.AppendError(nil, wire.ErrUnauthenticated), nil
 			}
 			return nil, errNoResponse
 		}

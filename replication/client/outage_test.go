@@ -29,9 +29,9 @@ func TestUnavailableTimeout(t *testing.T) {
 				return serve(op)
 			}
 			if string(op.Key) == "full" {
-				return wire.AppendOpError(nil, ErrDiskFull, true)
+				return wire.AppendOpWriteError(nil, ErrDiskFull)
 			}
-			return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2}, op.Changes())
+			return op.AppendError(nil, &wire.UnavailableError{Need: 2})
 		}}}, "a")
 		c.UnavailableTimeout = time.Second
 		markBad(c, "a") // no background read of the key is started

@@ -183,7 +183,7 @@ type unknownKindNode struct{}
 func (unknownKindNode) Close() error { return nil }
 
 func (unknownKindNode) Call(_ context.Context, req, dst []byte) ([]byte, error) {
-	return wire.AppendError(dst, &wire.MessageError{Kind: wire.Kind(req[0]), Reason: "unknown kind"}, false), nil
+	return wire.AppendError(dst, &wire.MessageError{Kind: wire.Kind(req[0]), Reason: "unknown kind"}), nil
 }
 
 // Routing a request does not examine every member of a large cluster.
@@ -248,7 +248,7 @@ func TestIdleClientFollowsTheMembers(t *testing.T) {
 		nodes[name] = &scriptedNode{respond: func(op wire.Op) []byte {
 			first := int(now.Load())
 			if i < first || i > first+1 {
-				return wire.AppendError(nil, wire.ErrDraining, false)
+				return wire.AppendError(nil, wire.ErrDraining)
 			}
 			return servesAll(scriptedRing(uint64(first+1), names[first], names[first+1]))(op)
 		}}

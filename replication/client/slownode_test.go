@@ -48,7 +48,7 @@ func (n delayedNode) Call(_ context.Context, req, _ []byte) ([]byte, error) {
 		time.Sleep(time.Duration(n.delay.Load()))
 	}
 	if wire.Kind(req[0]) == wire.KindRead {
-		return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2}, false), nil
+		return wire.AppendOpError(nil, &wire.UnavailableError{Need: 2}), nil
 	}
 	return wire.AppendWritten(nil, nil, nil), nil
 }

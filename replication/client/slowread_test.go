@@ -25,17 +25,17 @@ func (*slowStandaloneNode) Close() error { return nil }
 
 func (n *slowStandaloneNode) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if kind := wire.Kind(req[0]); kind == wire.KindRing {
-		return wire.AppendError(dst, &wire.MessageError{Kind: kind, Reason: "there is none"}, false), nil
+		return wire.AppendError(dst, &wire.MessageError{Kind: kind, Reason: "there is none"}), nil
 	}
 	if op, err := wire.DecodeOp(req); err != nil || string(op.Key) != "k" {
 		n.probes.Add(1)
-		return wire.AppendOpError(dst, kv.ErrNotFound, false), err
+		return wire.AppendOpError(dst, kv.ErrNotFound), err
 	}
 	n.reads++
 	n.idleAt = time.Now().Add(max(time.Until(n.idleAt), 0) + n.transfer)
 	select {
 	case <-time.After(time.Until(n.idleAt)):
-		return wire.AppendOpError(dst, errors.New("the whole response"), false), nil
+		return wire.AppendOpError(dst, errors.New("the whole response")), nil
 	case <-ctx.Done():
 		return dst, ctx.Err()
 	}

@@ -14,10 +14,10 @@ func TestStandaloneDiskFullIsNotRetried(t *testing.T) {
 	writes := 0
 	c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: func(op wire.Op) []byte {
 		if op.Kind == wire.KindRing {
-			return wire.AppendError(nil, &wire.MessageError{Kind: op.Kind, Reason: "there is none"}, false)
+			return wire.AppendError(nil, &wire.MessageError{Kind: op.Kind, Reason: "there is none"})
 		}
 		writes++
-		return wire.AppendOpError(nil, kv.ErrDiskFull, true)
+		return wire.AppendOpWriteError(nil, kv.ErrDiskFull)
 	}}}, "a")
 	if _, err := c.Put(t.Context(), []byte("k"), nil, WriteOptions{}); !errors.Is(err, kv.ErrDiskFull) {
 		t.Error(err)

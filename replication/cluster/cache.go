@@ -62,5 +62,5 @@ func afterDelay(response []byte) []byte {
 		return response
 	}
 	return wire.AppendError(nil, fmt.Errorf("%w: the write has waited for eviction, and then "+
-		"found too few replicas", wire.ErrOverloaded), false)
+		"found too few replicas", wire.ErrOverloaded))
 }

@@ -335,7 +335,7 @@ func (c *Cluster) failPending() {
 		if mayBeApplied { // some replicas may have stored it
 			err = fmt.Errorf("%w: the node stopped during the write", wire.ErrInDoubt)
 		}
-		p.answer(wire.AppendError(nil, err, true)) // true: the request may be a write
+		p.answer(wire.AppendWriteError(nil, err)) // the request may be a write
 	}
 }
 

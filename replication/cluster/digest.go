@@ -21,11 +21,11 @@ func (c *Cluster) serveDigest(ctx context.Context, msg, dst []byte) []byte {
 	epoch, keys, err := wire.DecodeDigestRequest(msg)
 	if err != nil {
 		c.node.Counters.Malformed.Add(1)
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err)
 	}
 	if err := c.checkServing(); err != nil {
 		c.node.Counters.Refused.Add(1)
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err)
 	}
 
 	start := time.Now()

@@ -139,7 +139,7 @@ func (c *Cluster) invoke(s *stepBatch, e *env.Effect) {
 	if count, bytes := v.count.Add(1), v.bytes.Add(size); count > maxInvocations ||
 		bytes > maxInvocationBytes {
 		release()
-		c.invoked(s, token, wire.AppendError(nil, wire.ErrOverloaded, false))
+		c.invoked(s, token, wire.AppendError(nil, wire.ErrOverloaded))
 		return
 	}
 

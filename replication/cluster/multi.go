@@ -14,7 +14,7 @@ import (
 func (c *Cluster) serveMulti(ctx context.Context, msg, dst []byte) []byte {
 	if err := c.checkServing(); err != nil {
 		c.node.Counters.Refused.Add(1)
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err)
 	}
 	deadline := wire.DeadlineOf(ctx, wire.DefaultTimeout)
 	execute := func(ctx context.Context, reqs, resps [][]byte, space *node.ResponseSpace) {

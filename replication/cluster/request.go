@@ -15,8 +15,7 @@ import (
 
 // This file has the three ways in which the transport passes a client request to a member: TryCall
 // responds at once or declines, Start calls back when the response is ready, and Call blocks. The
-// core is the member's state machine; see [Cluster]. The last argument of wire.AppendError says
-// whether the request may have written something.
+// core is the member's state machine; see [Cluster].
 
 // TryCall serves a request that needs no other node and does not block: a read with R = 1 of a key
 // that is stored here.
@@ -72,7 +71,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		return c.serveDigest(ctx, req, dst), nil
 	case wire.KindScan:
 		return wire.AppendError(dst, &wire.MessageError{Kind: kind,
-			Reason: "a cluster must be scanned partition by partition"}, false), nil
+			Reason: "a cluster must be scanned partition by partition"}), nil
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindExplain,
 		wire.KindRing, wire.KindMembers, wire.KindChange, wire.KindTransact,
 		wire.KindJournal, wire.KindAwait:
@@ -83,10 +82,10 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 
 	if err := c.checkServingFor(ctx, kind); err != nil {
 		c.node.Counters.Refused.Add(1)
-		return wire.AppendError(dst, err, false), nil
+		return wire.AppendError(dst, err), nil
 	}
 	if err := c.node.AllowBackupSetting(req); err != nil {
-		return wire.AppendError(dst, err, false), nil
+		return wire.AppendError(dst, err), nil
 	}
 	if kind == wire.KindAwait {
 		return append(dst, c.await(ctx, req)...), nil
@@ -162,7 +161,7 @@ func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(res
 	for i, req := range reqs {
 		switch left := deadlines[i].Sub(now); {
 		case !isOpen:
-			answers[i](wire.AppendError(nil, wire.ErrDraining, false))
+			answers[i](wire.AppendError(nil, wire.ErrDraining))
 		case left > 0:
 			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
 			s.AddRequest(s.tokens[i], req, now.Sub(c.born)+left, areAccepted)
@@ -170,7 +169,7 @@ func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(res
 			// The deadline has passed already.
 			if call, ok := c.calls.take(s.tokens[i]); ok {
 				c.deliverResponses([]answeredCall{
-					{call, wire.AppendError(nil, context.DeadlineExceeded, false)}})
+					{call, wire.AppendError(nil, context.DeadlineExceeded)}})
 			}
 		}
 	}
@@ -183,7 +182,7 @@ func (c *Cluster) serveBasic(ctx context.Context, req, dst []byte) []byte {
 	r, err := wire.DecodeRequest(req)
 	if err != nil {
 		c.node.Counters.Malformed.Add(1)
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err)
 	}
 
 	op := &wire.Op{Kind: wire.KindRead, Key: r.Key}
@@ -206,7 +205,7 @@ func (c *Cluster) serveBasic(ctx context.Context, req, dst []byte) []byte {
 
 	a, err := wire.DecodeOpResponse(body, true) // true: the response is that to a read
 	if err != nil {
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err)
 	}
 	if len(a.Values) == 0 {
 		return append(dst, byte(wire.StatusNotFound))

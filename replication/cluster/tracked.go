@@ -152,5 +152,5 @@ func (c *Cluster) transact(ctx context.Context, req []byte) []byte {
 	for r := results; r != nil; r = r.next {
 		r.isVoid.Store(true)
 	}
-	return wire.AppendOpError(nil, &wire.ConditionError{}, true)
+	return wire.AppendOpWriteError(nil, &wire.ConditionError{})
 }

@@ -67,7 +67,7 @@ func TestExpiredAtNodeIsDeadlineExceeded(t *testing.T) {
 	if _, err := wire.DecodeResponse(response); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("%v, want one that is context.DeadlineExceeded", err)
 	}
-	response = wire.AppendError(nil, context.DeadlineExceeded, true)
+	response = wire.AppendWriteError(nil, context.DeadlineExceeded)
 	if _, err := wire.DecodeResponse(response); !errors.Is(err, wire.ErrInDoubt) {
 		t.Errorf("a write: %v, want it in doubt", err)
 	}

@@ -14,8 +14,7 @@ import (
 // The methods here serve the most common requests of a standalone node without a worker. They are
 // only a shortcut: Call serves every request that they decline, including all invalid requests.
 //
-// The last argument of Record says whether a request has succeeded, for the metrics. That of
-// wire.AppendError says whether the request is a write, whose outcome may then be unknown.
+// The last argument of Record says whether a request has succeeded, for the metrics.
 
 // TryCall serves a request that does not block, and returns false for a request that needs Call. It
 // runs on the goroutine that reads the connection, which saves a goroutine switch, but any delay
@@ -54,7 +53,7 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 	case !done || (err != nil && err != lsm.ErrNotFound):
 		return dst, false
 	case err != nil:
-		resp = wire.AppendError(dst, err, false)
+		resp = wire.AppendError(dst, err)
 	}
 
 	n.Counters.Ops[wire.KindGet].Record(time.Since(start), true)
@@ -114,7 +113,7 @@ func (n *Node) tryWriteOp(req, dst []byte) ([]byte, bool) {
 	case !done:
 		return dst, false
 	case err != nil:
-		return wire.AppendOpError(dst, err, true), true
+		return wire.AppendOpWriteError(dst, err), true
 	}
 	return n.appendWritten(dst, op.Key, []version.Sibling{{Value: op.Value}}), true
 }
@@ -164,7 +163,7 @@ func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 	case !done:
 		return dst, false
 	case err != nil:
-		return wire.AppendError(dst, err, true), true
+		return wire.AppendWriteError(dst, err), true
 	}
 	return append(dst, byte(wire.StatusOK)), true
 }
@@ -200,5 +199,5 @@ func (n *Node) Settle(tags []byte, arrived []time.Time) (instead []byte) {
 	if err == nil {
 		return nil
 	}
-	return wire.AppendError(nil, err, true)
+	return wire.AppendWriteError(nil, err)
 }

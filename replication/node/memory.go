@@ -39,7 +39,7 @@ func (n *Node) ReserveResponse(l *budget.Lease, kind wire.Kind, dst, out []byte,
 
 	if !isKept {
 		n.options.Memory.CountRefusal()
-		return wire.AppendError(dst, budget.ErrExhausted, false)
+		return wire.AppendError(dst, budget.ErrExhausted)
 	}
 	return out
 }

@@ -15,9 +15,6 @@ import (
 // A node unpacks a multi-key request and executes each element as an ordinary request, so each key
 // has the guarantees of one, and is counted as one in the metrics. The elements start together, and
 // therefore share peer packets and syncs.
-//
-// The last argument of wire.AppendError and wire.AppendOpError says whether the request may have
-// written something.
 
 // ExecuteFunc executes requests concurrently, and stores their responses at the same indexes. It
 // discards a response that does not fit in space as soon as it arrives.
@@ -28,7 +25,7 @@ func (n *Node) ServeMulti(ctx context.Context, msg, dst []byte, read, write Exec
 	reqs, err := wire.DecodeMulti(msg)
 	if err != nil {
 		n.Counters.Malformed.Add(1)
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err)
 	}
 	kind := wire.Kind(msg[0])
 	resps := make([][]byte, len(reqs))
@@ -131,7 +128,7 @@ func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte, _ *Respons
 		requested := op.Durability
 		op.Durability = lsm.NoSync
 		if err = n.admitOp(&op); err != nil {
-			resps[i] = wire.AppendOpError(nil, err, false)
+			resps[i] = wire.AppendOpError(nil, err)
 			continue
 		}
 
@@ -157,7 +154,7 @@ func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte, _ *Respons
 	for _, i := range unsynced {
 		n.countOp(wire.KindWrite, start, err)
 		if err != nil {
-			resps[i] = wire.AppendOpError(nil, err, true)
+			resps[i] = wire.AppendOpWriteError(nil, err)
 		}
 	}
 }

@@ -174,7 +174,7 @@ func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 			return n.ServeMulti(ctx, req, dst, n.serveOps, n.serveWrites), nil
 		case wire.KindRing: // clients of all releases recognize a standalone node by this error
 			err := &wire.MessageError{Kind: wire.KindRing, Reason: "a standalone node has no ring"}
-			return wire.AppendError(dst, err, false), nil
+			return wire.AppendError(dst, err), nil
 		}
 	}
 
@@ -202,20 +202,23 @@ func (n *Node) serveRequest(ctx context.Context, msg, dst []byte) []byte {
 	r, err := wire.DecodeRequest(msg)
 	if err != nil {
 		n.Counters.Malformed.Add(1)
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err)
 	}
 	if n.draining.Load() && r.Kind != wire.KindPing && r.Kind != wire.KindStatus {
 		n.Counters.Refused.Add(1)
-		return wire.AppendError(dst, wire.ErrDraining, false)
+		return wire.AppendError(dst, wire.ErrDraining)
 	}
 
 	start := time.Now()
 	out, err := n.execute(ctx, &r, dst)
 	n.Counters.Ops[r.Kind].Record(time.Since(start), err == nil || errors.Is(err, lsm.ErrNotFound))
-	if err != nil {
-		return wire.AppendError(dst, err, r.Kind.Writes())
+	switch {
+	case err == nil:
+		return out
+	case r.Kind.Writes():
+		return wire.AppendWriteError(dst, err)
 	}
-	return out
+	return wire.AppendError(dst, err)
 }
 
 // execute appends the response to dst. After an error, the caller appends the error response

@@ -15,11 +15,11 @@ func (n *Node) serveSnapshot(ctx context.Context, msg, dst []byte) []byte {
 	r, err := wire.DecodeSnapshotRequest(msg)
 	if err != nil {
 		n.Counters.Malformed.Add(1)
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err)
 	}
 	if n.draining.Load() {
 		n.Counters.Refused.Add(1)
-		return wire.AppendError(dst, wire.ErrDraining, false)
+		return wire.AppendError(dst, wire.ErrDraining)
 	}
 
 	// Like the pages of any other scan, the reads of a snapshot count as scans in the metrics.
@@ -32,7 +32,7 @@ func (n *Node) serveSnapshot(ctx context.Context, msg, dst []byte) []byte {
 	out, err := n.executeSnapshot(ctx, &r, append(dst, byte(wire.StatusOK)))
 	n.Counters.Ops[kind].Record(time.Since(start), err == nil)
 	if err != nil {
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err)
 	}
 	return out
 }

@@ -24,9 +24,8 @@ import (
 // A versioned key is one in a linearizable bucket: it has a single value with a version, on which a
 // write can be conditional. Other keys have causal contexts, as in a cluster.
 //
-// The last argument of wire.AppendError and wire.AppendOpError says whether the request may have
-// written something. If so, an unrecognized error is reported as an unknown outcome. The error of a
-// write first passes through tooLate (node.go), which reports a long write stall as ErrOverloaded.
+// The error of a write first passes through tooLate (node.go), which reports a long write stall as
+// ErrOverloaded.
 
 // standaloneError rejects a request that a standalone node cannot serve.
 type standaloneError string
@@ -54,10 +53,10 @@ func (n *Node) serveOp(ctx context.Context, msg, dst []byte) []byte {
 	op, err := wire.DecodeOp(msg)
 	if err != nil {
 		n.Counters.Malformed.Add(1)
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err)
 	}
 	if err := n.admitOp(&op); err != nil {
-		return wire.AppendOpError(dst, err, false)
+		return wire.AppendOpError(dst, err)
 	}
 	start := time.Now()
 	out, err := n.runOp(ctx, &op, dst)
@@ -94,7 +93,7 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 	case wire.KindJournal, wire.KindAwait:
 		out, err := n.serveFeed(ctx, op, dst)
 		if err != nil {
-			return wire.AppendOpError(dst, err, false), err
+			return wire.AppendOpError(dst, err), err
 		}
 		return out, nil
 	}
@@ -115,7 +114,7 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 
 	n.Counters.Keys.NoteOp(op, len(out)-len(dst))
 	if err != nil {
-		return wire.AppendOpError(dst, err, op.Changes()), err
+		return op.AppendError(dst, err), err
 	}
 	return out, nil
 }
@@ -125,7 +124,7 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 func (n *Node) runTxn(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
 	result, err := n.store.Transact(ctx, op.Txn)
 	if err != nil {
-		return wire.AppendOpError(dst, tooLate(err), op.Changes()), err
+		return op.AppendError(dst, tooLate(err)), err
 	}
 	for i, key := range op.Txn.Reads {
 		n.evictor.Touch(key)
@@ -284,7 +283,7 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 			set = n.store.SetRule
 		}
 		if err = set(ctx, change, op.OnlyPlan); err != nil {
-			return wire.AppendOpError(dst, tooLate(err), op.Changes())
+			return op.AppendError(dst, tooLate(err))
 		}
 		fallthrough
 	default:
@@ -292,7 +291,7 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 	}
 
 	if err != nil {
-		return wire.AppendOpError(dst, err, false)
+		return wire.AppendOpError(dst, err)
 	}
 
 	text, err := json.Marshal(result)
@@ -324,7 +323,7 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 	}
 	// Encoding and decoding the error gives it the form that a client would receive.
 	if err != nil {
-		_, err = wire.DecodeResponse(wire.AppendOpError(nil, tooLate(err), true))
+		_, err = wire.DecodeResponse(wire.AppendOpWriteError(nil, tooLate(err)))
 	}
 	return err
 }

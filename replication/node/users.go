@@ -28,11 +28,11 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 	r, err := wire.DecodeUsersRequest(req)
 	if err != nil {
 		n.Counters.Malformed.Add(1)
-		return wire.AppendError(dst, err, false) // false: nothing can have been written
+		return wire.AppendError(dst, err)
 	}
 	if n.draining.Load() {
 		n.Counters.Refused.Add(1)
-		return wire.AppendError(dst, wire.ErrDraining, false)
+		return wire.AppendError(dst, wire.ErrDraining)
 	}
 
 	start := time.Now()
@@ -56,7 +56,7 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 
 	n.Counters.Ops[wire.KindUsers].Record(time.Since(start), err == nil)
 	if err != nil {
-		return wire.AppendUsersError(dst, err, false)
+		return wire.AppendUsersError(dst, err)
 	}
 	return resp.AppendTo(dst)
 }

@@ -148,8 +148,7 @@ func (w callWatcher) AdmitPeer(_, addr, _ string, _ []byte) string {
 }
 
 func (callWatcher) Call(_ context.Context, _, dst []byte) ([]byte, error) {
-	return wire.AppendError(dst, fmt.Errorf("the node is starting: %w", wire.ErrDraining),
-		false), nil
+	return wire.AppendError(dst, fmt.Errorf("the node is starting: %w", wire.ErrDraining)), nil
 }
 
 func (callWatcher) TryCall(_, dst []byte) ([]byte, bool) { return dst, false }

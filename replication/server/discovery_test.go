@@ -258,7 +258,7 @@ func TestListEntrySuppliesDefaults(t *testing.T) {
 func FuzzDecodeEmptyNode(f *testing.F) {
 	f.Add([]byte("\x00" + `{"session":"1","id":"a"}`))
 	f.Add([]byte("\x00" + `{"turn":3,"members":[]}`))
-	f.Add(wire.AppendError(nil, wire.ErrDraining, false))
+	f.Add(wire.AppendError(nil, wire.ErrDraining))
 	f.Fuzz(func(t *testing.T, response []byte) {
 		if n, err := decodeEmptyNode(response); err == nil && (n.Session == 0 || n.ID == "") {
 			t.Errorf("accepted %+v", n)

@@ -106,7 +106,7 @@ func (s *emptySession) Call(_ context.Context, req, dst []byte) ([]byte, error) 
 		return append(dst, s.response...), nil
 	}
 	return wire.AppendError(dst, fmt.Errorf("the node has no data and is waiting for its "+
-		"cluster: %w", wire.ErrDraining), false), nil
+		"cluster: %w", wire.ErrDraining)), nil
 }
 
 // callers returns the addresses of the members that have called during the session. They are kept,

@@ -138,7 +138,7 @@ func TestCauseOfCurrentErrors(t *testing.T) {
 		{kv.ErrDiskStalled, "stall"},
 		{ring.ErrNoMajority, "majority"},
 	} {
-		checkCause(t, AppendOpError(nil, c.err, false), c.want)
+		checkCause(t, AppendOpError(nil, c.err), c.want)
 	}
 }
 
@@ -148,7 +148,7 @@ func TestQuotedKeyIsNotAPassedExpiry(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), whichIsPast) {
 		t.Fatalf("the error is %v", err)
 	}
-	checkCause(t, AppendOpError(nil, err, false), "")
+	checkCause(t, AppendOpError(nil, err), "")
 	if cause := Cause(err); cause != nil {
 		t.Errorf("%v has the cause %v", err, cause)
 	}

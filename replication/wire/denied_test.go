@@ -17,16 +17,16 @@ func TestRefusalsUseAReleasedStatus(t *testing.T) {
 		ErrDenied:          "\x0c\x1fforbidden: permission denied: x",
 	} {
 		sent := fmt.Errorf("%w: x", sentinel)
-		resp := AppendOpError(nil, sent, true)
+		resp := AppendOpWriteError(nil, sent)
 		_, err := DecodeResponse(resp)
 		if string(resp) != want || !errors.Is(err, sentinel) || err.Error() != sent.Error() {
 			t.Errorf("%q decodes to %v", resp, err)
 		}
 	}
-	if _, err := DecodeResponse(AppendError(nil, fs.ErrPermission, false)); errors.Is(err, ErrDenied) {
+	if _, err := DecodeResponse(AppendError(nil, fs.ErrPermission)); errors.Is(err, ErrDenied) {
 		t.Error("an error of the file system became ErrDenied")
 	}
-	if _, err := DecodeResponse(AppendError(nil, access.ErrStale, true)); !errors.Is(err, ErrDraining) {
+	if _, err := DecodeResponse(AppendWriteError(nil, access.ErrStale)); !errors.Is(err, ErrDraining) {
 		t.Errorf("a stale policy is reported as %v", err)
 	}
 }

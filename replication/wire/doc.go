@@ -27,10 +27,10 @@
 // # Concurrency and errors
 //
 // The package has no mutable global state. Decoded values alias the message. An invalid message
-// yields a [MessageError]. [AppendError] and [AppendOpError] encode an error as a response, and
-// [DecodeResponse] turns the response back into an error that matches the same sentinel or type.
-// Some errors share a status and differ only in their text. [Cause] decodes those, so that no other
-// package needs to examine the text of a response.
+// yields a [MessageError]. [AppendError], [AppendOpError] and their forms for writes encode an
+// error as a response, and [DecodeResponse] turns the response back into an error that matches the
+// same sentinel or type. Some errors share a status and differ only in their text. [Cause] decodes
+// those, so that no other package needs to examine the text of a response.
 //
 // # Adding a request
 //

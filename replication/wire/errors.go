@@ -59,37 +59,61 @@ func (e *EpochError) Error() string {
 		e.Have, e.Want)
 }
 
-// AppendOpError appends the response that reports err for a cluster request. The argument write is
-// as for [AppendError].
-func AppendOpError(dst []byte, err error, write bool) []byte {
+// AppendOpError is [AppendError] for a cluster request, whose errors have further statuses.
+func AppendOpError(dst []byte, err error) []byte {
+	if resp, ok := appendClusterError(dst, err); ok {
+		return resp
+	}
+	return AppendError(dst, err)
+}
+
+// AppendOpWriteError is [AppendWriteError] for a cluster request.
+func AppendOpWriteError(dst []byte, err error) []byte {
+	if resp, ok := appendClusterError(dst, err); ok {
+		return resp
+	}
+	return AppendWriteError(dst, err)
+}
+
+// AppendError appends the response that reports err for o, which may have been executed.
+func (o *Op) AppendError(dst []byte, err error) []byte {
+	if o.Changes() {
+		return AppendOpWriteError(dst, err)
+	}
+	return AppendOpError(dst, err)
+}
+
+// appendClusterError encodes the errors that only cluster requests have.
+func appendClusterError(dst []byte, err error) (resp []byte, ok bool) {
 	two := func(s Status, a, b uint64) []byte {
 		return binary.AppendUvarint(binary.AppendUvarint(append(dst, byte(s)), a), b)
 	}
 	if e, ok := errors.AsType[*UnavailableError](err); ok {
-		return two(StatusUnavailable, uint64(e.Need), uint64(e.Got))
+		return two(StatusUnavailable, uint64(e.Need), uint64(e.Got)), true
 	}
 	if e, ok := errors.AsType[*InDoubtError](err); ok {
-		return two(StatusInDoubtOf, uint64(e.Need), uint64(e.Got))
+		return two(StatusInDoubtOf, uint64(e.Need), uint64(e.Got)), true
 	}
 	if e, ok := errors.AsType[*EpochError](err); ok {
-		return two(StatusEpoch, e.Have, e.Want)
+		return two(StatusEpoch, e.Have, e.Want), true
 	}
 
 	if e, ok := errors.AsType[*ConditionError](err); ok {
-		return e.appendTo(append(dst, byte(StatusCondition)))
+		return e.appendTo(append(dst, byte(StatusCondition))), true
 	}
 	if e, ok := errors.AsType[*CheckError](err); ok {
-		return e.appendTo(binary.AppendUvarint(append(dst, byte(StatusCheck)), uint64(e.Index)))
+		dst = binary.AppendUvarint(append(dst, byte(StatusCheck)), uint64(e.Index))
+		return e.appendTo(dst), true
 	}
 	if e, ok := errors.AsType[*NotLeaderError](err); ok {
-		return binary.LittleEndian.AppendUint32(append(dst, byte(StatusNotLeader)), e.Node)
+		return binary.LittleEndian.AppendUint32(append(dst, byte(StatusNotLeader)), e.Node), true
 	}
 
 	_, level := errors.AsType[*ring.LevelError](err)
 	_, context := errors.AsType[*version.ContextError](err)
 	_, change := errors.AsType[*ring.ChangeError](err)
 	if level || context || change {
-		return AppendText(dst, StatusBadRequest, err)
+		return AppendText(dst, StatusBadRequest, err), true
 	}
-	return AppendError(dst, err, write)
+	return dst, false
 }

@@ -38,7 +38,7 @@ func TestMultiKeyGolden(t *testing.T) {
 		{encodeMulti(KindMultiRead, read("j"), read("k")), "15 06 0c 00 00 00 01 6a 06 0c 00 00 00 01 6b"},
 		{encodeMulti(KindMultiWrite, write.Encode()), "16 09 0d 00 20 00 00 01 6b 01 76"},
 		{group.Encode(), "13 00 60 00 00 01 01 6b 01 76"},
-		{AppendMultiResponse(nil, KindMultiRead, [][]byte{AppendOpError(nil, &UnavailableError{2, 1}, false), nil}),
+		{AppendMultiResponse(nil, KindMultiRead, [][]byte{AppendOpError(nil, &UnavailableError{2, 1}), nil}),
 			"00 03 0f 02 01 00"},
 		{AppendDigestRequest([]byte{byte(KindDigest)}, 5, [][]byte{[]byte("j"), []byte("k")}), "17 05 01 6a 01 6b"},
 		{digest.AppendTo(nil), "84 6e e6 b2 53 5f 50 03"},

@@ -104,7 +104,7 @@ func (e *ApplySizeError) Error() string {
 }
 
 // textStatuses lists the statuses whose body is an error message, with the sentinel error that each
-// represents. AppendError uses the first match.
+// represents. The first match counts.
 var textStatuses = []struct {
 	status   Status
 	sentinel error
@@ -130,33 +130,59 @@ var textStatuses = []struct {
 	{StatusFuture, ErrFuture},
 }
 
-// AppendError appends the response that reports err. The argument write says that the request may
-// have written something. An unrecognized error is then reported as an unknown outcome, because the
-// engine cannot tell whether the write took effect.
-func AppendError(dst []byte, err error, write bool) []byte {
-	if resp, ok := appendRefusal(dst, err); ok { // an error of package access; see denied.go
+// AppendError appends the response that reports err for a request that has written nothing.
+func AppendError(dst []byte, err error) []byte {
+	if resp, ok := appendRejection(dst, err); ok {
 		return resp
 	}
-	if errors.Is(err, kv.ErrNotFound) {
-		return append(dst, byte(StatusNotFound))
+	if resp, ok := appendFailure(dst, err); ok {
+		return resp
 	}
-	if e, ok := errors.AsType[*kv.KeySizeError](err); ok {
-		return appendSize(dst, StatusKeySize, e.Bytes)
-	}
-	if e, ok := errors.AsType[*kv.ValueSizeError](err); ok {
-		return appendSize(dst, StatusValueSize, e.Bytes)
-	}
+	return AppendText(dst, StatusFailed, err)
+}
 
-	if e, ok := errors.AsType[*kv.BatchSizeError](err); ok {
-		return appendSize(dst, StatusBatchSize, e.Bytes)
+// AppendWriteError appends the response that reports err for a request that may have written
+// something. A timeout or an unrecognized error does not tell whether the write took effect, so it
+// is reported as an unknown outcome.
+func AppendWriteError(dst []byte, err error) []byte {
+	if resp, ok := appendRejection(dst, err); ok {
+		return resp
 	}
-	if write && (errors.Is(err, kv.ErrInDoubt) || errors.Is(err, context.DeadlineExceeded)) {
+	if errors.Is(err, kv.ErrInDoubt) || errors.Is(err, context.DeadlineExceeded) {
 		return AppendText(dst, StatusInDoubt, err)
 	}
+	if resp, ok := appendFailure(dst, err); ok {
+		return resp
+	}
+	return AppendText(dst, StatusInDoubt, fmt.Errorf("%w: %w", ErrInDoubt, err))
+}
 
+// appendRejection encodes the errors that prove that the request had no effect.
+func appendRejection(dst []byte, err error) (resp []byte, ok bool) {
+	if resp, ok := appendRefusal(dst, err); ok { // an error of package access; see denied.go
+		return resp, true
+	}
+	if errors.Is(err, kv.ErrNotFound) {
+		return append(dst, byte(StatusNotFound)), true
+	}
+	if e, ok := errors.AsType[*kv.KeySizeError](err); ok {
+		return appendSize(dst, StatusKeySize, e.Bytes), true
+	}
+	if e, ok := errors.AsType[*kv.ValueSizeError](err); ok {
+		return appendSize(dst, StatusValueSize, e.Bytes), true
+	}
+	if e, ok := errors.AsType[*kv.BatchSizeError](err); ok {
+		return appendSize(dst, StatusBatchSize, e.Bytes), true
+	}
+	return dst, false
+}
+
+// appendFailure encodes the other errors that have a status. One of them may also be the cause of
+// an unknown outcome, which then takes precedence.
+func appendFailure(dst []byte, err error) (resp []byte, ok bool) {
 	for _, t := range textStatuses {
 		if errors.Is(err, t.sentinel) {
-			return AppendText(dst, t.status, err)
+			return AppendText(dst, t.status, err), true
 		}
 	}
 
@@ -164,16 +190,12 @@ func AppendError(dst []byte, err error, write bool) []byte {
 		dst = append(dst, byte(StatusCorrupt))
 		dst = fields.AppendField(dst, []byte(e.File))
 		dst = binary.AppendVarint(dst, e.Offset)
-		return fields.AppendField(dst, []byte(e.Reason))
+		return fields.AppendField(dst, []byte(e.Reason)), true
 	}
-
 	if _, ok := errors.AsType[*MessageError](err); ok {
-		return AppendText(dst, StatusBadRequest, err)
+		return AppendText(dst, StatusBadRequest, err), true
 	}
-	if write {
-		return AppendText(dst, StatusInDoubt, fmt.Errorf("%w: %w", ErrInDoubt, err))
-	}
-	return AppendText(dst, StatusFailed, err)
+	return dst, false
 }
 
 func appendSize(dst []byte, s Status, size int) []byte {

@@ -44,11 +44,11 @@ func TestTxnEncoding(t *testing.T) {
 
 func TestTxnErrorsKeepTheirMeaningInAResponse(t *testing.T) {
 	unmet := &CheckError{Index: 7, TxnResult: sampleResult}
-	if _, got := DecodeResponse(AppendOpError(nil, unmet, true)); !reflect.DeepEqual(got, unmet) {
+	if _, got := DecodeResponse(AppendOpWriteError(nil, unmet)); !reflect.DeepEqual(got, unmet) {
 		t.Errorf("got %+v", got)
 	}
 	for _, want := range []error{ErrCrossTag, ErrTxnTooLarge, ErrTxnUnsupported} {
-		_, got := DecodeResponse(AppendOpError(nil, fmt.Errorf("%w: reason", want), true))
+		_, got := DecodeResponse(AppendOpWriteError(nil, fmt.Errorf("%w: reason", want)))
 		if !errors.Is(got, want) || !errors.Is(got, ErrBadRequest) {
 			t.Errorf("got %v, want %v", got, want)
 		}
@@ -122,7 +122,7 @@ func FuzzDecodeTxn(f *testing.F) {
 	f.Add(NewTransact(&Txn{}).Encode())
 	f.Add((&Op{Kind: KindInvoke, Key: txnA, Value: txnB}).Encode())
 	f.Add(AppendTxnResult(nil, &sampleResult)[1:])
-	f.Add(AppendOpError(nil, &CheckError{TxnResult: sampleResult}, true))
+	f.Add(AppendOpWriteError(nil, &CheckError{TxnResult: sampleResult}))
 	f.Fuzz(func(t *testing.T, msg []byte) {
 		again := msg
 		if op, err := DecodeOp(msg); err == nil && op.Kind >= KindTransact {
@@ -131,7 +131,7 @@ func FuzzDecodeTxn(f *testing.F) {
 			again = AppendTxnResult(nil, &r)[1:]
 		} else if _, err := DecodeResponse(msg); errors.Is(err, ErrCondition) && Status(msg[0]) == StatusCheck &&
 			err.(*CheckError).Index < math.MaxInt32 {
-			again = AppendOpError(nil, err, true)
+			again = AppendOpWriteError(nil, err)
 		}
 		if !bytes.Equal(again, msg) {
 			t.Fatalf("%x is encoded as %x", msg, again)

@@ -151,7 +151,7 @@ func (d *Decoder) txnWrite() TxnWrite {
 	return w
 }
 
-// AppendTxnResult appends the response to a successful transaction. [AppendOpError] encodes a
+// AppendTxnResult appends the response to a successful transaction. [AppendOpWriteError] encodes a
 // [CheckError].
 func AppendTxnResult(dst []byte, r *TxnResult) []byte {
 	return r.appendTo(append(dst, byte(StatusOK)))

@@ -97,9 +97,9 @@ func DecodeUsersRequest(msg []byte) (r UsersRequest, err error) {
 const maxUsersElements = 400_000
 
 // AppendUsersError appends the response that reports err for a [KindUsers] request.
-func AppendUsersError(dst []byte, err error, isChange bool) []byte {
+func AppendUsersError(dst []byte, err error) []byte {
 	if _, isRefused := errors.AsType[*access.ChangeError](err); isRefused {
 		return AppendText(dst, StatusBadRequest, err)
 	}
-	return AppendOpError(dst, err, isChange)
+	return AppendOpError(dst, err)
 }

@@ -131,14 +131,18 @@ func TestResponses(t *testing.T) {
 		{errors.New("x"), false, "0c 01 78", nil},
 	} {
 		want := unhex(t, c.hex)
-		if got := AppendError(nil, c.err, c.write); !bytes.Equal(got, want) {
+		encode := AppendError
+		if c.write {
+			encode = AppendWriteError
+		}
+		if got := encode(nil, c.err); !bytes.Equal(got, want) {
 			t.Errorf("%v: encodes to % x, want % x", c.err, got, want)
 		}
 		_, err := DecodeResponse(want)
 		if err == nil || (c.is != nil && !errors.Is(err, c.is)) {
 			t.Errorf("%v: decodes to %v", c.err, err)
 		}
-		if again := AppendError(nil, err, c.write); c.is == nil && want[0] < 0x0b &&
+		if again := encode(nil, err); c.is == nil && want[0] < 0x0b &&
 			!bytes.Equal(again, want) {
 			t.Errorf("%v: comes back as %v", c.err, err)
 		}
@@ -150,7 +154,7 @@ func TestResponses(t *testing.T) {
 			t.Errorf("status %d decodes to %v", s, err)
 		}
 	}
-	_, err := DecodeResponse(AppendError(nil, errors.New("io"), true))
+	_, err := DecodeResponse(AppendWriteError(nil, errors.New("io")))
 	if !errors.Is(err, ErrInDoubt) {
 		t.Errorf("an unknown failure of a write is %v, want in doubt", err)
 	}
@@ -285,7 +289,7 @@ func TestQuorumErrorsGiveTheCause(t *testing.T) {
 func TestOutcomeRoundTrip(t *testing.T) {
 	for _, want := range []Outcome{{}, {Version: 7, Node: 9}, {Version: 1 << 40, HasValue: true, Expires: 3},
 		{Version: 1, Node: 1, HasValue: true, Value: []byte("v")}} {
-		_, err := DecodeResponse(AppendOpError(nil, &ConditionError{want}, true))
+		_, err := DecodeResponse(AppendOpWriteError(nil, &ConditionError{want}))
 		refused, ok := errors.AsType[*ConditionError](err)
 		if !ok || !errors.Is(err, ErrCondition) || !sameOutcome(refused.Outcome, want) {
 			t.Errorf("%+v comes back as %v", want, err)
@@ -301,7 +305,7 @@ func TestOutcomeRoundTrip(t *testing.T) {
 			t.Errorf("%+v is read as %+v, %v", want, a, err)
 		}
 	}
-	_, err := DecodeResponse(AppendOpError(nil, &NotLeaderError{5}, true))
+	_, err := DecodeResponse(AppendOpWriteError(nil, &NotLeaderError{5}))
 	if redirect, ok := errors.AsType[*NotLeaderError](err); !ok || redirect.Node != 5 {
 		t.Errorf("the holder comes back as %v", err)
 	}

@@ -36,7 +36,7 @@ func (lm *Mode) recordChosen(key string, rec *cas.Record) {
 func (r *casOp) appendCapture(e *env.Env, dst []byte) []byte {
 	lead := &r.mode.leaderOpOf(r.part).leader
 	if !lead.IsLeading { // the round of the read has ended in the same step
-		return wire.AppendOpError(dst, &wire.UnavailableError{Need: 1}, false)
+		return wire.AppendOpError(dst, &wire.UnavailableError{Need: 1})
 	}
 	return r.mode.captures.Serve(dst, &r.op, lead.Round, e.Now.Since)
 }

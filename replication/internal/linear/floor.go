@@ -21,7 +21,7 @@ import (
 func (r *casOp) remove(e *env.Env) {
 	removal, err := newRemoval(e, &r.op)
 	if err != nil {
-		r.respond(e, wire.AppendOpError(nil, err, true))
+		r.respond(e, wire.AppendOpWriteError(nil, err))
 		return
 	}
 	r.local = cas.Request{Removal: removal, Of: r}

@@ -33,16 +33,16 @@ func (r *casOp) fail(e *env.Env) {
 
 	if mayBeApplied || r.isInDoubt {
 		e.Counts.InDoubt++
-		r.respond(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: need}, true))
+		r.respond(e, wire.AppendOpWriteError(nil, &wire.InDoubtError{Need: need}))
 		return
 	}
 	if r.isOutdated(e) && e.IsBusy() && e.QuorumReplies(r.part) {
 		e.Counts.Overloaded++
-		r.respond(e, wire.AppendOpError(nil, wire.ErrOverloaded, true))
+		r.respond(e, wire.AppendOpWriteError(nil, wire.ErrOverloaded))
 		return
 	}
 	e.Counts.Unavailable++
-	r.respond(e, wire.AppendOpError(nil, &wire.UnavailableError{Need: need}, true))
+	r.respond(e, wire.AppendOpWriteError(nil, &wire.UnavailableError{Need: need}))
 }
 
 // outcomeHeadBytes is the buffer capacity for a response to a read or a write, without the value.
@@ -93,7 +93,7 @@ func (r *casOp) appendResponse(e *env.Env, response []byte, q *cas.Request) []by
 
 	switch {
 	case q.Err != nil:
-		response = wire.AppendOpError(response, q.Err, true)
+		response = wire.AppendOpWriteError(response, q.Err)
 	case q.Removal != nil:
 		response = q.Removal.Evicted.AppendTo(append(response, byte(wire.StatusOK)))
 	case r.op.IsCapture:

@@ -68,7 +68,7 @@ func appendTxnResponse(e *env.Env, dst []byte, q *cas.Request) []byte {
 	if q.Err != nil {
 		// The argument true encodes the error as that of a write: a timeout or an unrecognized
 		// error is reported as an unknown outcome.
-		return wire.AppendOpError(dst, q.Err, true)
+		return wire.AppendOpWriteError(dst, q.Err)
 	}
 	q.Txn.Result.Node = e.Self.Number()
 	return wire.AppendTxnResult(dst, &q.Txn.Result)

@@ -34,7 +34,7 @@ func TestLastRetryDoesNotHideOverload(t *testing.T) {
 // An event is a response, a failure of the transport, or nil for the end of the route.
 type event any
 
-func refusedWith(err error) []byte { return wire.AppendOpError(nil, err, true) }
+func refusedWith(err error) []byte { return wire.AppendOpWriteError(nil, err) }
 
 // replay passes events to a call, each 10 ms after its attempt, and describes the attempts and the actions.
 func replay(op wire.Op, l Limits, events ...event) (trace string, err error) {

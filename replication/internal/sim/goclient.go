@@ -154,7 +154,7 @@ func (c *goCall) perform(next sender.Action) {
 // encodeError returns a response that tells the callers whether the outcome is unknown.
 func encodeError(err error) []byte {
 	if errors.Is(err, wire.ErrInDoubt) {
-		return wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true)
+		return wire.AppendOpWriteError(nil, &wire.InDoubtError{Need: 1})
 	}
-	return wire.AppendOpError(nil, &wire.UnavailableError{Need: 1}, true)
+	return wire.AppendOpWriteError(nil, &wire.UnavailableError{Need: 1})
 }

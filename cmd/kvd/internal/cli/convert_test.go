@@ -28,7 +28,7 @@ func (n *convertingNode) Call(ctx context.Context, req, dst []byte) ([]byte, err
 	}
 	deadline, _ := ctx.Deadline()
 	n.had.Store(int64(time.Until(deadline)))
-	return wire.AppendOpError(dst, &ring.ChangeError{Reason: "it is a test"}, false), nil
+	return wire.AppendOpError(dst, &ring.ChangeError{Reason: "it is a test"}), nil
 }
 
 // A node reads all its pairs before a conversion starts, so that request must not be bound by

@@ -142,7 +142,7 @@ func appendFailure(dst []byte, err error) []byte {
 	if i := slices.IndexFunc(sentinels, func(e error) bool { return errors.Is(err, e) }); i >= 0 {
 		return append(dst, sentinelResponse, byte(i))
 	}
-	return wire.AppendOpError(append(dst, errorResponse), err, false)
+	return wire.AppendOpError(append(dst, errorResponse), err)
 }
 
 // withLimit completes a decoded error about a key or value that is too large. The encoding has only

@@ -173,7 +173,7 @@ func TestClientRetriesAnUnknownOutcome(t *testing.T) {
 
 		failOnce(func(context.Context, func() ([]byte, error)) {
 			l.onWrite = func(context.Context, func() ([]byte, error)) ([]byte, error) {
-				return wire.AppendOpError(nil, wire.ErrClock, false), nil
+				return wire.AppendOpError(nil, wire.ErrClock), nil
 			}
 		})
 		if _, err := c.Add(t.Context(), key, 1, once("refused")); !errors.Is(err, client.ErrInDoubt) {

@@ -31,7 +31,7 @@ type localCaller struct {
 
 func (l *localCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if c := abandon.ConnOf(ctx); c.IsSuspect() && isWrite(req) && c.IsAbandoned() {
-		return wire.AppendError(dst, abandon.ErrAbandoned, false), nil
+		return wire.AppendError(dst, abandon.ErrAbandoned), nil
 	}
 	return l.LocalCaller.Call(ctx, req, dst)
 }

@@ -205,7 +205,7 @@ func (l *link) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		return nil, errCut
 	}
 	if denied != nil {
-		return wire.AppendError(dst, denied, false), nil
+		return wire.AppendError(dst, denied), nil
 	}
 	w.mu.Lock()
 	fate, loss, late := w.rng.IntN(100), w.lossPercent, w.latePercent

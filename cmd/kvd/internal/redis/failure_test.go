@@ -241,7 +241,7 @@ func TestOnlyRefusedWritesAreRetryable(t *testing.T) {
 }
 
 func TestStalledDiskIsRetryableAlsoOnAnotherNode(t *testing.T) {
-	_, remote := wire.DecodeResponse(wire.AppendOpError(nil, lsm.ErrDiskStalled, false))
+	_, remote := wire.DecodeResponse(wire.AppendOpError(nil, lsm.ErrDiskStalled))
 	for _, err := range []error{lsm.ErrDiskStalled, remote} {
 		if code := codeOf(err); code != codeTryAgain {
 			t.Errorf("%v: %s", err, code)

@@ -84,7 +84,7 @@ func (m *mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Dura
 func (r *request) Wake(e *env.Env) {
 	e.End(r.id)
 	if r.isWrite {
-		e.Respond(r.from, wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true))
+		e.Respond(r.from, wire.AppendOpWriteError(nil, &wire.InDoubtError{Need: 1}))
 		return
 	}
 	e.Reject(r.from, &wire.UnavailableError{Need: 1})
@@ -118,8 +118,10 @@ func (m *mode) workDone(w *replica.Work) {
 	nodes := []ring.NodeID{e.Self}
 
 	switch isWrite := w.Kind == replica.WorkUpdate; {
+	case w.Result.Err != nil && isWrite:
+		msg.Body = wire.AppendOpWriteError(nil, w.Result.Err)
 	case w.Result.Err != nil:
-		msg.Body = wire.AppendOpError(nil, w.Result.Err, isWrite)
+		msg.Body = wire.AppendOpError(nil, w.Result.Err)
 	case !isWrite:
 		op := &wire.Op{Kind: wire.KindRead, Key: w.Key}
 		msg.Body = wire.AppendReadResponse(nil, op, o, e.Now.WallMillis, e.Config.Cluster, nodes)

@@ -23,7 +23,7 @@ func (p *putOp) refuse(e *env.Env, err error) {
 	if _, isUnavailable := err.(*wire.UnavailableError); isUnavailable {
 		e.Counts.Unavailable++
 	}
-	e.Respond(p.from, wire.AppendOpError(nil, err, true))
+	e.Respond(p.from, wire.AppendOpWriteError(nil, err))
 }
 
 func (p *putOp) refuseAsUnavailable(e *env.Env) {
@@ -67,7 +67,7 @@ func (p *putOp) localWriteFailed(e *env.Env, err error) {
 	// An error without a status of its own, such as that of a failed read, would reach the client
 	// as an unknown outcome. If nothing was written, the client is told "unavailable" instead, and
 	// can retry. The same applies if the object store cannot be reached (ErrTierAway).
-	lacksStatus := wire.Status(wire.AppendOpError(nil, err, false)[0]) == wire.StatusFailed
+	lacksStatus := wire.Status(wire.AppendOpError(nil, err)[0]) == wire.StatusFailed
 	if (lacksStatus && !mayBeStored) || errors.Is(err, lsm.ErrTierAway) {
 		err = &wire.UnavailableError{Need: p.need}
 	}

@@ -95,7 +95,7 @@ func (r *Recorder) Record(w Write, now time.Duration) {
 func (r *Recorder) Serve(dst []byte, op *wire.Op, round uint64, now time.Duration) []byte {
 	id, tag, err := decodeRequest(op.Value)
 	if err != nil {
-		return wire.AppendOpError(dst, err, false)
+		return wire.AppendOpError(dst, err)
 	}
 
 	r.sweep(now)

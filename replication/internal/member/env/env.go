@@ -221,7 +221,7 @@ func (e *Env) Jitter(d time.Duration) time.Duration {
 // Reject responds with an error to a request that has had no effect. It therefore encodes the error
 // as that of a read (the argument false), so that a timeout is not reported as an unknown outcome.
 func (e *Env) Reject(from Origin, err error) {
-	e.Respond(from, wire.AppendOpError(nil, err, false))
+	e.Respond(from, wire.AppendOpError(nil, err))
 }
 
 // InnerDeadline returns the deadline for the work on a request, which is three quarters of the time

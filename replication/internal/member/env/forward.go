@@ -88,11 +88,10 @@ func (f *forwardOp) Wake(e *Env) {
 	f.reportDoubt(e)
 }
 
-// reportDoubt responds that the outcome is unknown. It encodes the error as that of a write, which
-// is what the last argument of wire.AppendOpError selects.
+// reportDoubt responds that the outcome is unknown.
 func (f *forwardOp) reportDoubt(e *Env) {
 	e.Counts.InDoubt++
-	e.Respond(f.from, wire.AppendOpError(nil, f.doubt, true))
+	e.Respond(f.from, wire.AppendOpWriteError(nil, f.doubt))
 }
 
 // ForwardResponse passes a MsgForwarded to the operation that has forwarded the request.
@@ -104,7 +103,7 @@ func (e *Env) ForwardResponse(from ring.NodeID, m *Message) {
 	// paused nor cut off, the request has only waited in queues, so the true cause is overload.
 	// Busy nodes delay pings too, so a brief silence does not count as an outage.
 	if m.Timing.IsLate && e.Now.Since >= e.Link(from).outageEnd.get() {
-		m.Body = wire.AppendOpError(nil, wire.ErrOverloaded, true)
+		m.Body = wire.AppendOpWriteError(nil, wire.ErrOverloaded)
 	}
 	if op, ok := e.Ops[m.ID].(Forwarder); ok {
 		op.Forwarded(e, from, m)

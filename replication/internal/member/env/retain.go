@@ -89,7 +89,7 @@ func (e *Env) fitResponse(o Origin, response []byte) []byte {
 		if o.IsWrite && attempt.StatusOf(response) == wire.StatusOK {
 			err = errResponseDropped
 		}
-		response = wire.AppendError(nil, err, false)
+		response = wire.AppendError(nil, err)
 	}
 
 	r.mu.Lock()

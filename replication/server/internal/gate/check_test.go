@@ -206,7 +206,7 @@ func (n *recordingNode) TryCall(req, dst []byte) ([]byte, bool) { n.add(req); re
 
 func (n *recordingNode) Call(_ context.Context, req, dst []byte) ([]byte, error) {
 	n.add(req)
-	return wire.AppendError(dst, wire.ErrDraining, false), nil
+	return wire.AppendError(dst, wire.ErrDraining), nil
 }
 
 // FuzzCheckAgreesWithDecoders checks that nothing forbidden reaches the node, and that a valid

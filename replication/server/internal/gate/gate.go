@@ -175,7 +175,7 @@ func (c *conn) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 }
 
 // refuse appends the response to a request that was not executed, and so has written nothing.
-func refuse(dst []byte, err error) []byte { return wire.AppendOpError(dst, err, false) }
+func refuse(dst []byte, err error) []byte { return wire.AppendOpError(dst, err) }
 
 // deny counts and refuses a request that has failed its check.
 func (c *conn) deny(dst []byte, err error) []byte {

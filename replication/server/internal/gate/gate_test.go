@@ -260,7 +260,7 @@ func TestAudit(t *testing.T) {
 
 	f := newFixture(t)
 	f.change(t, access.Change{Do: access.Disable})
-	f.node.resp = wire.AppendError(nil, errors.New("cannot use s3://k:hunter2@b"), false)
+	f.node.resp = wire.AppendError(nil, errors.New("cannot use s3://k:hunter2@b"))
 	_, _ = send(f.login(t, netquic.Credentials{}), backup("s3://k:hunter2@b"))
 	if got := f.log.String(); !strings.Contains(got, "result=failed") || strings.Contains(got, "hunter2") {
 		t.Errorf("failure without users: %q", got)
