@@ -94,10 +94,7 @@ func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir strin
 		return err
 	}
 
-	err = replaceFile(filepath.Join(dir, restoreName), func(w io.Writer) error {
-		_, err := w.Write(append(append(head, '\n'), list...))
-		return err
-	})
+	err = replaceFile(filepath.Join(dir, restoreName), append(append(head, '\n'), list...))
 	return errors.Join(err, syncDir(filepath.Dir(dir)))
 }
 

@@ -6,7 +6,6 @@ import (
 	"hash/crc32"
 	"io"
 	"io/fs"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -47,39 +46,13 @@ func CurrentText(manifest uint64, format string) string {
 // ReplaceFile atomically and durably replaces the contents of a small file. After an error, tried
 // reports whether the rename was attempted, in which case the new contents may be in place.
 func ReplaceFile(syncer *Syncer, base, text string) (tried bool, err error) {
-	fs := syncer.FS
-	dir := syncer.Dir
 	mark := syncer.Mark() // lets Sync detect a directory sync that fails meanwhile; see syncer.go
-	temp := filepath.Join(dir, base+TempSuffix)
-
-	// Do not overwrite temp: a crash during an earlier rename can have left the live file under
-	// both names.
-	if err := vfs.RemoveFile(fs, temp); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return false, err
-	}
-
-	f, err := fs.Create(temp)
-	if err != nil {
-		return false, err
-	}
-
-	_, err = f.WriteAt([]byte(text), 0)
-	if err == nil {
-		err = f.Sync()
-	}
-	if closeErr := f.Close(); err == nil {
-		err = closeErr
-	}
-	if err != nil {
-		_ = fs.Remove(temp) // a retried checkpoint must find its directory empty
-		return false, err
-	}
-
-	err = fs.Rename(temp, filepath.Join(dir, base))
+	name := filepath.Join(syncer.Dir, base)
+	tried, err = vfs.WriteAndRename(syncer.FS, name+TempSuffix, name, []byte(text))
 	if err == nil {
 		err = syncer.Sync(mark)
 	}
-	return true, err
+	return tried, err
 }
 
 // MissingCurrent returns the corruption error for a directory without CURRENT. data is the name of
