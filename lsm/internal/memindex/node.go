@@ -23,11 +23,6 @@ const (
 // with this kind precedes every entry with the same user key and sequence number.
 const maxKind = 0xff
 
-// nodeBytes is the arena space of an entry.
-func nodeBytes(keyBytes, valueBytes, height int) int64 {
-	return (int64(NodeHeader+height)*8 + int64(keyBytes) + int64(valueBytes) + 7) &^ 7
-}
-
 // WriteNode writes the node at word offset at, except for its links, and returns the offset of the
 // next node.
 func (a *Arena) WriteNode(at uint32, height int, key sstable.Key, value []byte) uint32 {

@@ -323,3 +323,8 @@ func hardKeys(r *rand.Rand, prefix string, n int) [][]byte {
 	r.Shuffle(n, func(i, j int) { keys[i], keys[j] = keys[j], keys[i] })
 	return keys
 }
+
+// nodeBytes is the arena space of an entry.
+func nodeBytes(keyBytes, valueBytes, height int) int64 {
+	return (int64(NodeHeader+height)*8 + int64(keyBytes) + int64(valueBytes) + 7) &^ 7
+}
