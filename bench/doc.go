@@ -1,4 +1,5 @@
-// Package bench generates load against a key-value store and reports throughput and latency.
+// Package bench generates load against a key-value store and reports throughput and latency. The
+// package is not part of the stable API.
 //
 // # Measurement method
 //

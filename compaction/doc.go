@@ -1,7 +1,7 @@
 // Package compaction implements leveled compaction for the storage engine. [Picker.Pick] chooses
 // which SSTables to merge, and [Run] merges them and drops the versions that no reader can see. The
-// caller opens the files, makes the outputs durable and records the change. The package serves kvd
-// itself; applications set lsm.Options.Compaction.
+// caller opens the files, makes the outputs durable and records the change. Apart from [Config],
+// which applications set as lsm.Options.Compaction, the package is not part of the stable API.
 //
 // # Required work
 //

@@ -1,5 +1,5 @@
 // Package sstable reads and writes SSTables, the storage engine's immutable sorted files. The
-// package serves kvd itself; applications build SSTables with [kvd/lsm/ingest].
+// package is not part of the stable API; applications build SSTables with [kvd/lsm/ingest].
 //
 //	w := sstable.NewWriter(file, sstable.WriterOptions{Num: 1, UID: uid})
 //	w.Add(sstable.MakeKey([]byte("apple"), 7, sstable.KindPut), []byte("red"))

@@ -1,6 +1,6 @@
 // Package wal implements a write-ahead log (WAL): an append-only sequence of records with group
 // commit and crash recovery. The storage engine also stores its manifest in this format. The
-// package serves kvd itself; applications use [kvd/lsm].
+// package is not part of the stable API; applications use [kvd/lsm].
 //
 //	err := wal.WriteHeader(file, header)
 //	...

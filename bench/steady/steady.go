@@ -1,6 +1,6 @@
 // Package steady counts what a storage engine writes and reads in a steady state. All sizes of the
 // engine are divided by Run.Scale when it is opened, so that megabytes of data have the shape of a
-// large database.
+// large database. The package is not part of the stable API.
 //
 // A run loads sorted keys, writes a share of that amount to fill the upper levels, and measures
 // another such share. After each batch it waits for the compactions, so that the counts do not

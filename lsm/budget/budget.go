@@ -1,5 +1,5 @@
 // Package budget bounds the memory that a node uses for requests and responses, summed over all
-// protocols. The package serves kvd itself; applications set server.Config.Memory.
+// protocols. The package is not part of the stable API; applications set server.Config.Memory.
 //
 // Each connection has an [Account], and reserves bytes before it allocates them. A reservation is
 // granted while the total stays below a level that depends on its priority:

@@ -1,6 +1,7 @@
 // Package metamorphic tests kvd/lsm against its documented behavior. It generates random operation
 // lists, replays each list on databases with very different options, and compares all results. The
-// package serves kvd itself; applications test with [kvd/lsm/vfs]. It contains only tests:
+// package is not part of the stable API; applications test with [kvd/lsm/vfs]. It contains only
+// tests:
 //
 //	go test ./lsm/metamorphic -budget=10m
 //

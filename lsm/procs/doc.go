@@ -1,5 +1,5 @@
 // Package procs adjusts GOMAXPROCS to the load of a server process, to reduce the CPU cost of small
-// requests. The package serves kvd itself; applications set GOMAXPROCS.
+// requests. The package is not part of the stable API; applications set GOMAXPROCS.
 //
 //	go procs.Follow(ctx)
 //	...

@@ -1,6 +1,6 @@
 // Package roundtrip estimates the round-trip time to another process, and derives from it when that
 // process counts as silent. It is shared by netquic and replication, which do not import each
-// other. The package serves kvd itself; applications use [kvd/replication/client].
+// other. The package is not part of the stable API; applications use [kvd/replication/client].
 package roundtrip
 
 import (

@@ -4,7 +4,7 @@
 // keys. Go's quoting does not suffice, because a shell expands $(...) between double quotes. Text
 // with control characters is written as $'...', which bash, zsh and POSIX.1-2024 define.
 //
-// The package serves kvd itself, and is not part of the stable API.
+// The package is not part of the stable API.
 package shellword
 
 import (

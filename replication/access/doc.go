@@ -1,4 +1,6 @@
-// Package access implements kvd's users and permissions. One model serves every protocol.
+// Package access implements kvd's users and permissions. One model serves every protocol. Apart
+// from the types that the methods of client.Users take and return, the package is not part of the
+// stable API.
 //
 // A [Policy] is an immutable set of users. A user has read or write rights on key prefixes, and may
 // be an administrator, who may do everything. A user authenticates with a generated token, of which

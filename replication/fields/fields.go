@@ -1,8 +1,8 @@
 // Package fields encodes and decodes the primitive types of kvd's messages and stored records:
 // single bytes, unsigned varints in their shortest form, little-endian integers of fixed size, and
-// fields. The package serves kvd itself; applications use [kvd/replication/client]. A field is a
-// varint length followed by that many bytes. The field "ab" followed by the varint 300 is encoded
-// as:
+// fields. The package is not part of the stable API; applications use [kvd/replication/client]. A
+// field is a varint length followed by that many bytes. The field "ab" followed by the varint 300
+// is encoded as:
 //
 //	02 61 62  ac 02
 //

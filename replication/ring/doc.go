@@ -1,6 +1,6 @@
 // Package ring assigns keys to partitions and partitions to nodes, plans rebalancing, and provides
-// the Merkle trees for anti-entropy. The package serves kvd itself; applications use
-// [kvd/replication/client], which needs only [PartitionOf] and a few types from here.
+// the Merkle trees for anti-entropy. Applications use [kvd/replication/client], which needs only
+// [PartitionOf] and a few types from here. The rest of the package is not part of the stable API.
 //
 // [PartitionOf] hashes a key to one of a fixed number of [Partitions]. A [Placement] lists the
 // members that own each partition, and a [Level] is the number of them that must respond to a

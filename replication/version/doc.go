@@ -1,5 +1,6 @@
 // Package version tracks causality between the writes to a key, using dotted version vectors. The
-// package serves kvd itself; applications use the causal contexts of [kvd/replication/client].
+// package is not part of the stable API; applications use the causal contexts of
+// [kvd/replication/client].
 //
 // A [Dot] uniquely identifies a write. A [Clock] is a vector clock: it records the dots that have
 // been seen. An [Object] is the state of a key on one replica. It consists of a clock and the

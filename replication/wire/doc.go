@@ -1,6 +1,6 @@
 // Package wire defines the requests and responses of kvd's client protocol and their encoding. It
 // is shared by the server and the Go client. To implement a client in another language, see
-// docs/reference/protocol.md. The package serves kvd itself; applications use
+// docs/reference/protocol.md. The package is not part of the stable API; applications use
 // [kvd/replication/client].
 //
 // # Format

@@ -1,5 +1,5 @@
-// Package prefetch asks the CPU to load memory into its caches before it is needed. The package
-// serves kvd itself; applications use [kvd/lsm].
+// Package prefetch asks the CPU to load memory into its caches before it is needed. The package is
+// not part of the stable API; applications use [kvd/lsm].
 //
 // Go has no prefetch intrinsic outside the runtime. An ordinary load is a poor substitute, because
 // the CPU cannot retire the instructions after it until the data arrives. A prefetch instruction

@@ -1,5 +1,6 @@
 // Package costs compares what tests count with table.txt, the accepted costs of ordinary work. It
-// holds counts, and never times, so that a busy machine gives the same result.
+// holds counts, and never times, so that a busy machine gives the same result. The package is not
+// part of the stable API.
 //
 // A count that is more than 5% above the table fails its test. To accept it, or to record a lower
 // one, run this command, and say in the commit why the cost has changed:

@@ -1,5 +1,6 @@
 // Package observed checks what an application observes of a key that it alone writes. It knows only
-// calls and their results, so the same check serves simulated clusters and real processes.
+// calls and their results, so the same check serves simulated clusters and real processes. The
+// package is not part of the stable API.
 //
 // A read must return the last acknowledged write. In its place or beside it, the read may return a
 // later write whose outcome is unknown. An earlier write with an unknown outcome may appear as a

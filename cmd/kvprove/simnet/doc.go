@@ -1,7 +1,7 @@
 // Package simnet provides a simulated network and clock for deterministic tests. A simulation runs
 // in one goroutine, in virtual time, and in an order that depends only on the seed. Two runs with
-// the same seed are identical, which [Net.Hash] can verify. The package serves kvd itself;
-// applications test with [kvd/replication/server].
+// the same seed are identical, which [Net.Hash] can verify. The package is not part of the stable
+// API; applications test with [kvd/replication/server].
 //
 // A [Net] is a queue of events ordered by time. [Net.After] schedules an event, and [Net.Run]
 // executes events up to a given time. [Net.Send] schedules the delivery of a message. Messages can

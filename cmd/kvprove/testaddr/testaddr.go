@@ -1,6 +1,7 @@
 // Package testaddr reserves loopback addresses for the servers that tests and benchmarks start,
 // where the address must be known in advance or survive a restart. A port that the kernel has
 // chosen does not suit them, because the kernel may give it to another socket once it is closed.
+// The package is not part of the stable API.
 package testaddr
 
 import (

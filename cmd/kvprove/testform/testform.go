@@ -1,6 +1,7 @@
 // Package testform selects how much the tests do. The default form is quick: it runs a sample of
 // the seeds, and skips slow tests. The long form, which KVD_TEST_LONG=1 selects and CI runs, omits
-// only the system tests. The flag -short makes the sample smaller still, for slow platforms.
+// only the system tests. The flag -short makes the sample smaller still, for slow platforms. The
+// package is not part of the stable API.
 package testform
 
 import (

@@ -1,6 +1,7 @@
 // Package udpproxy injects network faults between the processes of a test or a benchmark. A node
 // advertises the address of its [Proxy], which can drop, duplicate, delay and reorder the packets
-// of other nodes. Clients have faults of their own, as on a link between two sites.
+// of other nodes. Clients have faults of their own, as on a link between two sites. The package is
+// not part of the stable API.
 package udpproxy
 
 import (

@@ -1,6 +1,7 @@
 // Package s3 implements [tier.Store] for S3-compatible object stores, such as Amazon S3, Google
 // Cloud Storage with HMAC keys, MinIO, Ceph, Garage and versitygw. It is a separate package so that
-// programs that embed the engine link an S3 client only if they need one.
+// programs that embed the engine link an S3 client only if they need one. The package is not part
+// of the stable API; applications open a store with [kvd/lsm/tier/tierurl].
 //
 //	keys, err := s3.Keys()
 //	...

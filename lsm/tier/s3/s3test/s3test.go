@@ -1,6 +1,7 @@
 // Package s3test keeps tests away from real object stores and from the credentials of the machine.
 // It is for test binaries that link package s3, which could otherwise sign requests with the keys
-// of a developer, or ask the metadata service of a CI machine for its role.
+// of a developer, or ask the metadata service of a CI machine for its role. The package is not part
+// of the stable API.
 //
 //	func init() { s3test.Isolate() }
 package s3test
