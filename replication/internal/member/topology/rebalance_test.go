@@ -113,6 +113,6 @@ func TestSecondChangeIsStoredFirst(t *testing.T) {
 		Value: []byte("late")}
 	if n.Replica.Do(late); late.Result.Err != replica.ErrStale {
 		t.Errorf("epoch %d is stored, but a write for the owners of epoch %d is accepted: %v",
-			adopt[1].Adopt.Epoch, before, late.Result.Err)
+			n.Core.Env.Place.Epoch, before, late.Result.Err)
 	}
 }
