@@ -3,6 +3,7 @@ package cas
 import (
 	"slices"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 )
 
@@ -26,6 +27,10 @@ type confirmBatch struct {
 // This proves that no later leader had completed a write when r was evaluated, so the result is not
 // stale. name is the key of r, and is unused for a transaction on several keys.
 func (l *Leader) completeAfterConfirm(name string, r *Request) {
+	if invariants.Enabled {
+		defer l.confirms.assertAwaits(r, l.lastID)
+	}
+
 	c := &l.confirms
 	c.next = append(c.next, r)
 	c.nextKeys = append(c.nextKeys, name)

@@ -104,7 +104,7 @@ func (l *Leader) checkInvariants() {
 			k.checkInvariants(l, isServing)
 		}
 	}
-	if len(c.locks) > 0 && len(c.locks) <= maxCheckedKeys {
+	if n := len(c.locks) + len(c.chosenEntries); n > 0 && n <= maxCheckedKeys {
 		c.checkLocks(l)
 	}
 }
@@ -124,6 +124,11 @@ func (k *activeKey) checkInvariants(l *Leader, isServing bool) {
 }
 
 func (c *committer) checkLocks(l *Leader) {
+	for _, k := range c.chosenEntries {
+		invariants.Assert(k.hasEntry && c.locks[k.name] == k,
+			"a key stays locked while the chosen commit record has an entry for it")
+	}
+
 	held, entries, unappliedBytes, fetches, applies := 0, 0, 0, 0, 0
 	for _, k := range c.locks {
 		k.checkInvariants(l)
@@ -202,13 +207,11 @@ func (l *Leader) assertStep(done int, response *Message) {
 	}
 }
 
-// assertAdded checks a call of Add, before which lastID was the ID of the last message.
-func (l *Leader) assertAdded(r *Request, done int, lastID uint64) {
-	l.assertStep(done, nil)
-	if c := &l.confirms; len(c.sent) > 0 && c.sent[len(c.sent)-1] == r {
-		invariants.Assert(c.id > lastID,
-			"a read relies only on a Confirm that is sent after it arrives")
-	}
+// assertAwaits checks that r waits for a Confirm with an ID above lastID.
+func (c *confirmBatch) assertAwaits(r *Request, lastID uint64) {
+	isNext := len(c.next) > 0 && c.next[len(c.next)-1] == r
+	invariants.Assert(isNext || c.id > lastID,
+		"a read relies only on a Confirm that is sent after it was evaluated")
 }
 
 // hasResult reports whether a completed request tells its client the state of a key.

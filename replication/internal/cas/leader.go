@@ -183,7 +183,7 @@ func (l *Leader) End() {
 // soon as this node is the leader. now is the wall clock in Unix milliseconds.
 func (l *Leader) Add(name []byte, r *Request, now int64) {
 	if invariants.Enabled {
-		defer l.assertAdded(r, len(l.Done), l.lastID)
+		defer l.assertStep(len(l.Done), nil)
 	}
 	isQueued := l.removals.add(l, name, r)
 	if !isQueued {
