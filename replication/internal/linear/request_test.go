@@ -3,6 +3,7 @@ package linear_test
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"testing"
@@ -307,6 +308,42 @@ func TestMovedKeysLeaveNoExpiryIndexEntries(t *testing.T) {
 				t.Errorf("%s still has %q", n.ID, w.Key[replica.ExpiryHeadBytes:])
 			}
 		}
+	}
+}
+
+// The leaders of moving partitions count quorums among both the old and the new owners.
+func TestIncrementsDuringAMoveAreKept(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	s := sim.AtomicCluster(t, 3, 3)
+	if err := s.Join(s.AddSpare("n4"), s.Nodes[1]); err != nil {
+		t.Fatal(err)
+	}
+
+	counters := map[string]int{}
+	for i, done := 0, 0; done < 15; i++ {
+		if i == 100_000 {
+			t.Fatalf("only %d increments have met a moving partition", done)
+		}
+		n, key := s.Nodes[i%3], fmt.Sprint("atomic/", i%500)
+		if n.Core.Env.Place.Move(ring.PartitionOf([]byte(key))) == nil {
+			s.RunFor(100 * time.Microsecond)
+			continue
+		}
+
+		done++
+		counters[key]++
+		got, err := s.Change(n, key, wire.Change{Do: wire.DoAdd, By: 1})
+		if err != nil || string(got.Value) != fmt.Sprint(counters[key]) {
+			t.Fatalf("%s is %q, want %d: %v", key, got.Value, counters[key], err)
+		}
+	}
+
+	if _, err := s.Settle(time.Minute); err != nil {
+		t.Fatal(err)
+	}
+	for _, key := range slices.Sorted(maps.Keys(counters)) {
+		s.WantValue(t, s.Nodes[3], key, fmt.Sprint(counters[key]))
 	}
 }
 
