@@ -1,132 +1,173 @@
 package cluster
 
 import (
-	"encoding/binary"
+	"errors"
+	"sync"
+	"time"
 
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
-	"kvd/replication/wire"
 )
 
-// A copy of a node (a restored backup, a checkpoint, a cloned volume) has the name and the
-// certificate of the original, and must not be able to affect the original's cluster. Each node
-// therefore states which disk it runs on when it connects, and the receiver decides before the
-// connection delivers a message or displaces the original's connection. To the membership protocol
-// a rejected node is indistinguishable from an unreachable one.
+// The methods here make a Cluster the gate of its transport (netquic.PeerGate), which decides
+// whether a node with a valid certificate may connect. A copy of a node has the same certificate as
+// the original, so each node also sends a claim, which identifies its cluster, disk and topology.
+// The rules that judge a claim, and the reasons for a rejection, are in admission_claim.go.
 //
-// This file holds the decision; admission_gate.go connects it to the transport. It uses two terms:
-//
-//   - A disk is a data directory, identified by its disk number. The topology records one for each
-//     member, which is that member's recorded disk.
-//   - The generation of a topology increases with each forced recovery, by which an operator
-//     restarts a cluster that has lost a majority of its voters; see [Cluster.Line]. Within a
-//     generation, the version of the topology increases with each change.
-
-// peerClaim is what a node states about itself when it connects to a peer:
-//
-//	flags u8 (1: fresh, 2: restored) | cluster u64 | disk u64 | generation u64 | version u64
-//
-// Numbers are little endian. Unknown flags and trailing bytes are ignored.
-type peerClaim struct {
-	cluster, disk       uint64
-	generation, version uint64 // of the sender's topology
-	fresh               bool   // the disk started empty, and the topology may not record it yet
-	restored            bool   // the sender knows that its data was copied from another disk
-}
+// A rival is another connection that is open under the name of a connecting node. It belongs either
+// to a copy of that node, or to its previous process, which was killed.
 
 const (
-	claimFresh    = 1 << 0
-	claimRestored = 1 << 1
+	// rivalTimeout is longer than the connection of a killed process stays open. A rival that
+	// lasts for so long is a running process.
+	rivalTimeout = 12 * time.Second
+	// redialInterval is longer than the pause between two attempts of a node to connect.
+	redialInterval = 10 * time.Second
 )
 
-func (p peerClaim) encode() []byte {
-	b := []byte{0}
-	if p.fresh {
-		b[0] |= claimFresh
-	}
-	if p.restored {
-		b[0] |= claimRestored
-	}
-	for _, n := range []uint64{p.cluster, p.disk, p.generation, p.version} {
-		b = binary.LittleEndian.AppendUint64(b, n)
-	}
-	return b
+// errDuplicate stops a node that no peer admits because another process has its name.
+var errDuplicate = errors.New("another process is connected to the cluster under the ID of this " +
+	"node; a copy of a data directory cannot run beside the original")
+
+// streak tracks an event that repeats at every attempt to connect, such as a rejection. A pause of
+// more than redialInterval ends it. Only the first event of a streak is logged.
+type streak struct{ first, last time.Time }
+
+// streaks are the current streaks, by node name and event. The zero value is ready for use.
+type streaks struct {
+	mu  sync.Mutex
+	all map[[2]string]streak
 }
 
-// decodeClaim returns nil for a node that made no valid claim.
-func decodeClaim(b []byte) *peerClaim {
-	d := wire.Decode(b)
-	flags := d.Byte()
-	p := &peerClaim{cluster: d.Fixed64(), disk: d.Fixed64(), generation: d.Fixed64(),
-		version: d.Fixed64(), fresh: flags&claimFresh != 0, restored: flags&claimRestored != 0}
-	if d.Reason != "" {
-		return nil
+// repeat records an occurrence of an event that concerns a node, and returns for how long it has
+// been repeating.
+func (s *streaks) repeat(name, event string) (lasted time.Duration, isFirst bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now := time.Now()
+	key := [2]string{name, event}
+	x := s.all[key]
+	isFirst = now.Sub(x.last) > redialInterval
+	if isFirst {
+		x.first = now
 	}
-	return p
+	if s.all == nil {
+		s.all = make(map[[2]string]streak)
+	}
+	s.all[key] = streak{x.first, now}
+	return now.Sub(x.first), isFirst
 }
 
-// Reasons for rejecting a peer. Wire values.
-const (
-	// rejectReplaced: the caller's disk is a copy or was replaced. The caller stops.
-	rejectReplaced = "replaced disk"
-	// rejectForked: the caller's disk is unknown here, and it comes from a later recovery. The
-	// caller keeps running, because it may be the receiver that is obsolete.
-	rejectForked = "recovered from other disks"
-	// rejectDuplicate: another process is connected under the caller's name.
-	rejectDuplicate = "duplicate node ID"
-)
-
-// caller is a node that is about to send on a new connection, which either side may have dialed.
-type caller struct {
-	claim    *peerClaim // nil if the node has made none
-	addr     string
-	hasRival bool // a connection with the same name is open from another address
-	// isReached says that the caller is at the recorded address of the member that it claims to be,
-	// or that this node's link to that member is up. Without a rival, the caller is then taken to
-	// be that member.
-	isReached bool
+// PeerClaim returns what this node states about itself when it connects to a peer.
+func (c *Cluster) PeerClaim() []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return ownClaim(c.core.Env).encode()
 }
 
-// admit decides on a connection from member m. own is the receiver's claim; onRecordedDisk says
-// that the receiver runs on the disk that its topology records for it. The result is "" or a
-// reason for rejection.
-//
-// Only a node on its recorded disk judges the disks of others. When a whole cluster is restored,
-// none is, and the copies must reach each other in order to recover.
-func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
-	p := c.claim
-	// The cases apply to a caller from this cluster whose disk is not the recorded one.
-	if p != nil && p.cluster == own.cluster && onRecordedDisk && p.disk != m.Disk {
-		switch {
-		case p.generation > own.generation:
-			// The caller comes from a later recovery. If it is at the member's address, it is the
-			// member: the receiver has yet to learn that the recovery recorded a new disk, and may
-			// have no other way to learn it.
-			if !c.isReached || c.hasRival {
-				return rejectForked
-			}
-		case p.restored:
-			return rejectReplaced
-		case p.fresh, m.Disk == 0:
-			// The topology has not recorded the caller's disk yet.
-		case p.generation == own.generation && p.version > own.version:
-			// The caller has a later topology than the receiver, and that one may record its disk.
-		default:
-			return rejectReplaced
+// AdmitPeer returns "" if the node that connects from addr may act as the member with this name,
+// and otherwise the reason for rejecting it. rival is the address of another connection with the
+// same name.
+func (c *Cluster) AdmitPeer(name, addr, rival string, claim []byte) (rejection string) {
+	from := caller{claim: decodeClaim(claim), addr: addr, hasRival: rival != ""}
+	c.mu.Lock()
+	own := ownClaim(c.core.Env)
+	onRecordedDisk := c.core.Env.OnRecordedDisk()
+	m, isMember := c.core.Env.Place.Member(ring.NodeID(name))
+	from.isReached = c.core.Env.Link(m.ID).Up || addr == m.Addr
+	c.mu.Unlock()
+
+	// A non-member has no recorded disk to compare. Its call may still show that this node has
+	// bootstrapped a second cluster; see admission_nonmember.go.
+	if !isMember {
+		c.handleNonMember(name, own, from)
+		return ""
+	}
+
+	rejection = admit(own, onRecordedDisk, m, from)
+	if rejection == "" {
+		return ""
+	}
+
+	lasted, isFirst := c.rejections.repeat(name, "rejected: "+rejection)
+	if isFirst {
+		c.options.Logger.Warn("rejected a connection from a node", "node", name, "address", addr,
+			"reason", rejection)
+	}
+	// The duplicate has persisted, so report that two nodes use this ID.
+	if rejection == rejectDuplicate && lasted > rivalTimeout/2 {
+		c.PeerDuplicated(name, []string{rival, addr})
+	}
+	return rejection
+}
+
+// PeerRefused notifies the node that it rejected a peer's certificate or, if byPeer is set, that
+// the peer rejected this node's certificate.
+func (c *Cluster) PeerRefused(name string, byPeer bool, err error) {
+	switch _, isMember := c.placement().Member(ring.NodeID(name)); {
+	case byPeer:
+		c.warnUnlessConnected(name, err, "a peer rejects this node as a non-member, as declared "+
+			"dead, or for an invalid certificate; the peer's log has the reason")
+		c.mu.Lock()
+		c.core.Env.SetStanding(ring.NodeID(name), env.Rejecting)
+		c.mu.Unlock()
+		c.updateRejection()
+	case name != "" && !isMember:
+		c.warnUnlessConnected(name, err,
+			"rejected a node that is not a member of the cluster or was declared dead")
+	default:
+		c.options.Logger.Warn("rejected a peer's certificate", "node", name, "reason", err)
+	}
+}
+
+// joinGrace is the time in which the members normally learn of a node that has joined, and connect
+// to it.
+const joinGrace = 3 * time.Second
+
+// warnUnlessConnected logs the rejection of a non-member. A node that has just joined connects to
+// the members at once, and those that have not learned of it yet reject it. That is harmless, so
+// the message becomes a warning only if the two nodes are still not connected after joinGrace.
+func (c *Cluster) warnUnlessConnected(name string, err error, message string) {
+	c.options.Logger.Info(message, "node", name, "reason", err)
+
+	time.AfterFunc(joinGrace, func() {
+		c.mu.Lock()
+		_, isMember := c.core.Env.Place.Member(ring.NodeID(name))
+		isConnected := isMember && c.core.Env.Link(ring.NodeID(name)).Up
+		c.mu.Unlock()
+
+		if !isConnected && !c.stopped.Load() {
+			c.options.Logger.Warn(message, "node", name, "reason", err)
 		}
-	}
-
-	// A copy of all files has the disk number of the original. The process that is connected
-	// already keeps the name, unless the caller is at the member's recorded address.
-	if c.hasRival && c.addr != m.Addr {
-		return rejectDuplicate
-	}
-	return ""
+	})
 }
 
-// ownClaim returns what this node states about itself.
-func ownClaim(e *env.Env) peerClaim {
-	restored := e.IsRestored()
-	return peerClaim{cluster: e.Config.Cluster, disk: e.Config.Disk, generation: e.Generation(),
-		version: e.Known.Version, fresh: e.StartedEmpty && !restored, restored: restored}
+// PeerRejected is called each time a peer rejects a connection from this node.
+func (c *Cluster) PeerRejected(name, rejection string) {
+	lasted, isFirst := c.rejections.repeat(name, "rejects: "+rejection)
+	if isFirst {
+		c.options.Logger.Warn("a node rejects connections from this one", "node", name, "reason",
+			rejection)
+	}
+	// rejectForked means that this node comes from a later forced recovery than the peer, so the
+	// peer may be the obsolete one. This node therefore does not count the rejection against
+	// itself, and treats the peer as down.
+	if rejection == rejectForked {
+		return
+	}
+
+	c.mu.Lock()
+	c.core.Env.SetStanding(ring.NodeID(name), env.Rejecting)
+	isAdmitted := c.core.Env.Standings[env.Accepting] > 0
+	c.mu.Unlock()
+
+	// The node rejects clients while more peers reject it than accept it. It stops altogether if
+	// its disk has been replaced, or if it is a duplicate that no peer admits.
+	c.updateRejection()
+	switch {
+	case rejection == rejectReplaced:
+		c.signalGone(ErrReplaced)
+	case rejection == rejectDuplicate && lasted > rivalTimeout && !isAdmitted:
+		c.signalGone(errDuplicate)
+	}
 }

@@ -1,10 +1,14 @@
 package cluster
 
 import (
-	"sync"
-	"sync/atomic"
+	"context"
+	"fmt"
 	"time"
 
+	"kvd/lsm/budget"
+	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/sender"
 	"kvd/replication/wire"
 )
 
@@ -21,87 +25,97 @@ type answeredCall struct {
 	resp []byte
 }
 
-// callTable holds the client requests in flight. The token of a request names its slot:
-//
-//	use count u32 | slot u28 | stripe u4
-//
-// The use count ensures that a token never matches a later request in the same slot.
-type callTable struct {
-	turn    atomic.Uint32 // selects the stripes in round robin
-	stripes [callStripes]callStripe
-}
-
-const callStripes = 16
-
-// callStripe is a part of a callTable with its own lock. The requests of a batch share a stripe.
-type callStripe struct {
-	mu       sync.Mutex
-	slots    []callSlot
-	free     []uint32
-	isClosed bool
-	_        [64]byte // keeps the locks in separate cache lines
-}
-
-type callSlot struct {
-	token uint64
-	pendingCall
-}
-
-// add stores calls, and appends their tokens to dst. It returns false if the table is closed.
-func (t *callTable) add(dst []uint64, calls []pendingCall) ([]uint64, bool) {
-	number := t.turn.Add(1) % callStripes
-	s := &t.stripes[number]
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
-	if s.isClosed {
-		return dst, false
+// callCore passes a request to the core and waits for the response, which arrives by the deadline.
+func (c *Cluster) callCore(ctx context.Context, req []byte) []byte {
+	hasWaited := c.awaitEviction(ctx, req)
+	answer := make(chan []byte, 1)
+	lease := budget.LeaseOf(ctx)
+	deliver := func(resp []byte) {
+		answer <- c.node.ReserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
 	}
+	c.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
+		[]func([]byte){deliver}, c.invocations.isHandler(ctx))
+	if hasWaited {
+		// Report a lack of replicas as an overload, which the client retries; see cache.go.
+		return afterDelay(<-answer)
+	}
+	return <-answer
+}
 
-	for i := range calls {
-		if len(s.free) == 0 {
-			at := uint32(len(s.slots))
-			s.slots = append(s.slots, callSlot{token: uint64(at*callStripes + number)})
-			s.free = append(s.free, at)
+// start implements Start. areAccepted exempts the requests from the limit on those in flight. It is
+// set for the requests of an InvokeHandler, whose invocation the node has accepted already.
+func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte),
+	areAccepted bool) {
+	now := time.Now()
+	reads := c.node.Counters.Keys.NoteRequests(reqs)
+	s := c.newStepBatch()
+	for i, req := range reqs {
+		s.calls = append(s.calls, pendingCall{kind: wire.Kind(req[0]), began: now,
+			answer: answers[i]})
+		if reads != nil {
+			s.calls[i].read = reads[i]
 		}
-		slot := &s.slots[s.free[len(s.free)-1]]
-		s.free = s.free[:len(s.free)-1]
-		slot.token += 1 << 32
-		slot.pendingCall = calls[i]
-		dst = append(dst, slot.token)
 	}
 
-	return dst, true
-}
+	var isOpen bool
+	s.tokens, isOpen = c.calls.add(s.tokens[:0], s.calls)
+	clear(s.calls)
+	s.calls = s.calls[:0]
 
-// take removes the call of a token. It returns false if the call has been removed already.
-func (t *callTable) take(token uint64) (call pendingCall, ok bool) {
-	s := &t.stripes[token%callStripes]
-	at := uint32(token) / callStripes
-	s.mu.Lock()
-	if slot := &s.slots[at]; slot.token == token && slot.answer != nil {
-		call = slot.pendingCall
-		slot.pendingCall = pendingCall{}
-		ok = true
-		s.free = append(s.free, at)
-	}
-	s.mu.Unlock()
-	return call, ok
-}
-
-// close removes and returns all calls, and makes add fail from now on.
-func (t *callTable) close() (calls []pendingCall) {
-	for i := range t.stripes {
-		s := &t.stripes[i]
-		s.mu.Lock()
-		s.isClosed = true
-		for at := range s.slots {
-			if slot := &s.slots[at]; slot.answer != nil {
-				calls = append(calls, slot.pendingCall)
-				slot.pendingCall = pendingCall{}
+	for i, req := range reqs {
+		switch left := deadlines[i].Sub(now); {
+		case !isOpen:
+			answers[i](wire.AppendError(nil, wire.ErrDraining))
+		case left > 0:
+			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
+			s.AddRequest(s.tokens[i], req, now.Sub(c.born)+left, areAccepted)
+		default:
+			// The deadline has passed already.
+			if call, ok := c.calls.take(s.tokens[i]); ok {
+				c.deliverResponses([]answeredCall{
+					{call, wire.AppendError(nil, context.DeadlineExceeded)}})
 			}
 		}
-		s.mu.Unlock()
 	}
-	return calls
+	c.drive(s)
+}
+
+// deliverResponses delivers responses and counts them in the statistics.
+func (c *Cluster) deliverResponses(all []answeredCall) {
+	if len(all) == 0 {
+		return
+	}
+
+	now := time.Now()
+	for i := range all {
+		a := &all[i]
+		// A missing key, an unmet condition and a request for another attempt (see sender.Refusal)
+		// are normal outcomes, so they do not count as failures.
+		s := attempt.StatusOf(a.resp)
+		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition ||
+			sender.IsRefusal(a.resp)
+		c.node.Counters.Ops[a.kind].Record(now.Sub(a.began), ok)
+		if a.read != nil {
+			c.node.Counters.Keys.Record(a.read, len(a.resp), true, now) // true: it was sampled
+		}
+		a.answer(a.resp)
+		a.resp = nil // the memory budget covers only the caller's copy, so free this one
+	}
+}
+
+// failPending fails all requests in flight.
+func (c *Cluster) failPending() {
+	if !c.stopped.Swap(true) {
+		close(c.ended)
+	}
+	c.invocations.stop()
+	for _, p := range c.calls.close() {
+		err := wire.ErrDraining
+		mayBeApplied := p.kind == wire.KindWrite || p.kind == wire.KindBatch ||
+			p.kind == wire.KindChange || p.kind == wire.KindTransact || p.kind == wire.KindInvoke
+		if mayBeApplied { // some replicas may have stored it
+			err = fmt.Errorf("%w: the node stopped during the write", wire.ErrInDoubt)
+		}
+		p.answer(wire.AppendWriteError(nil, err)) // the request may be a write
+	}
 }

@@ -2,74 +2,23 @@ package cluster
 
 import (
 	"context"
-	"encoding/binary"
-	"fmt"
 	"hash/maphash"
-	"log/slog"
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/access"
 	"kvd/replication/internal/core"
-	"kvd/replication/internal/dynamo/gossip"
 	"kvd/replication/internal/linear/checkpoint"
 	"kvd/replication/internal/member/background"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/internal/register"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/stats"
-	"kvd/replication/version"
-	"kvd/replication/wire"
 )
-
-// Options configure a member of a cluster.
-type Options struct {
-	Self ring.NodeID
-	// Placement is the initial placement, of epoch 1, which bootstraps the cluster. After the first
-	// membership change it is ignored and may be nil.
-	Placement *ring.Placement
-	// Topology is the encoded topology that a joining node received from the cluster. It is nil for
-	// other nodes.
-	Topology []byte
-	// Replicas is the replication factor to use once there are enough members, if that of Placement
-	// is lower. Buckets is the text of the bucket rules, which give each bucket its conflict
-	// resolution policy.
-	Replicas int
-	Buckets  string
-	// Members is called with all members, including this node, whenever the membership changes. It
-	// must not block.
-	Members func([]ring.Member)
-	// Authority identifies the certificate authority that signs the certificates of the cluster.
-	// Together with the placement, it determines the cluster ID.
-	Authority uint64
-	// Policy returns the conflict resolution policy for keys that Buckets does not cover. If it is
-	// nil, concurrent writes are kept as siblings.
-	Policy func(key []byte) version.Policy
-	// Policies is a digest of the conflict resolution policies, or 0 if there are none. Package
-	// server computes it from Buckets. Nodes with different digests reject each other's messages,
-	// because a value that one node discards would be discarded by all.
-	Policies uint64
-	// Send passes a message to the transport. It must not block, must not retain the message, and
-	// must be safe for concurrent use. If it returns false, the message must never be delivered.
-	// class is the traffic class, with the values of netquic.Class.
-	Send func(to ring.NodeID, class uint8, message []byte) bool
-	// Logger receives log messages for the operator. If it is nil, they are discarded.
-	Logger *slog.Logger
-	// Node describes the program that embeds the node.
-	Node node.Options
-
-	level    uint64         // the feature level of a converted standalone node
-	users    ring.UsersRef  // the users of that node
-	settings ring.Settings  // its change feeds and caches
-	off      env.Switches   // for tests
-	modes    []env.ModeSpec // for tests; they precede the registered modes
-}
 
 // Cluster is one member of a cluster. It combines a core, its storage engine and the goroutines
 // that drive them. It implements the transport's handler interfaces for clients (TryCall, Start,
@@ -78,7 +27,7 @@ type Options struct {
 // The core is a state machine that performs no I/O. It consumes events, such as a request or a peer
 // message, and returns effects: responses, messages, and storage operations, which are called
 // Work. Cluster performs these effects. The core has no goroutine of its own, so the goroutine
-// that has an event runs it. step.go describes the stages, and the goroutines that execute
+// that has an event runs it. loop.go describes the stages, and the goroutines that execute
 // Work and sync it.
 //
 // The core is divided into shards, each with its own lock. Data shards serve client requests, and
@@ -98,7 +47,7 @@ type Cluster struct {
 	control controlQueue       // events for controlLoop, which changes the topology
 
 	uncached    chan []*replica.Work // batches that need the disk
-	workMemory  workMemory           // limits queued Work; see memory.go
+	workMemory  workMemory           // limits queued Work; see workers_memory.go
 	localMemory *localMemory         // charges requests of the node to itself; see local.go
 	background  *background.Scheduler
 	checkpoints atomic.Pointer[checkpoint.Service] // see BackupCheckpoints
@@ -111,7 +60,7 @@ type Cluster struct {
 	exclusion exclusion                     // under mu; how long this node has been rejected
 
 	// rejections tracks repeated rejections of peer connections, in both directions; see
-	// admission_gate.go.
+	// admission.go.
 	rejections streaks
 	// second is set when a second cluster counts this node as its member. It describes the last
 	// call from that cluster; see admission_nonmember.go.
@@ -127,7 +76,7 @@ type Cluster struct {
 	calls           callTable     // the client requests in flight; see calls.go
 	invocations     invocations   // the calls of Invoke; see invoke.go
 	stepBatches     sync.Pool     // of *stepBatch
-	statelessCounts lockedCounts  // counters of the stepBatches; see counts.go
+	statelessCounts lockedCounts  // counters of the stepBatches; see loop_counts.go
 	processors      atomic.Int32  // for tests; 0 means as many as the process uses
 	clockOffset     atomic.Int64  // for tests; the milliseconds by which the wall clock is wrong
 	busy            atomic.Int32  // goroutines that are running shards
@@ -233,58 +182,6 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 	return c, nil
 }
 
-func (o *Options) setDefaults() {
-	if o.Logger == nil {
-		o.Logger = slog.New(slog.DiscardHandler)
-	}
-	if o.Node.Guard == nil {
-		o.Node.Guard = access.NewGuard(nil)
-	}
-	if o.Policy == nil {
-		o.Policy = func([]byte) version.Policy { return version.KeepSiblings }
-	}
-}
-
-// recordMembers records in the store with which members the node starts. known is the result of
-// firstTopology, and place is that of placeOf.
-func (o *Options) recordMembers(store replica.EngineStore, known register.Value,
-	place *ring.Placement) (err error) {
-	switch {
-	case place.Epoch > 1:
-		// The epoch starts at 1, so the members have changed. No member list describes the store
-		// any longer, even if it loses its topology.
-		err = replica.InvalidatePlacement(store, place)
-	case place.Epoch == 1 && o.Placement != nil:
-		// The member list is binding until the first change.
-		err = replica.ClaimPlacement(store, o.Placement)
-	}
-
-	// The node may stop before it stores the next topology, so it stores this one.
-	isNewClusterOfOne := known.Version == 1 && len(place.Members) == 1
-	if err == nil && (o.Topology != nil || isNewClusterOfOne) {
-		err = replica.SaveTopology(store, known.AppendTo(nil), false) // false: the same generation
-	}
-	return err
-}
-
-// clusterID derives the ID of a cluster from its certificate authority, its initial placement and
-// its conflict resolution policies.
-func clusterID(authority uint64, p *ring.Placement, policies uint64) uint64 {
-	b := binary.LittleEndian.AppendUint64(nil, authority)
-	b = binary.LittleEndian.AppendUint64(b, p.Digest())
-	if policies != 0 {
-		b = binary.LittleEndian.AppendUint64(b, policies)
-	}
-	return ring.KeyHash(b)
-}
-
-const (
-	workQueue = 8192
-	workers   = 16 // goroutines for blocking Work, so that disk reads overlap
-	// bulkWorkers execute bulk Work, so that it does not delay small operations.
-	bulkWorkers = 4
-)
-
 // Run runs the node until ctx is done. Close the database only after Run has returned.
 func (c *Cluster) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
@@ -322,50 +219,6 @@ func (c *Cluster) Run(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// failPending fails all requests in flight.
-func (c *Cluster) failPending() {
-	if !c.stopped.Swap(true) {
-		close(c.ended)
-	}
-	c.invocations.stop()
-	for _, p := range c.calls.close() {
-		err := wire.ErrDraining
-		mayBeApplied := p.kind == wire.KindWrite || p.kind == wire.KindBatch ||
-			p.kind == wire.KindChange || p.kind == wire.KindTransact || p.kind == wire.KindInvoke
-		if mayBeApplied { // some replicas may have stored it
-			err = fmt.Errorf("%w: the node stopped during the write", wire.ErrInDoubt)
-		}
-		p.answer(wire.AppendWriteError(nil, err)) // the request may be a write
-	}
-}
-
-// corruptionPoll is the interval between checks for corruption.
-const corruptionPoll = 10 * time.Second
-
-// watchCorruption periodically records whether the database has corruption, so that the next start
-// distrusts the stored Merkle trees even after a crash.
-func (c *Cluster) watchCorruption(ctx context.Context) {
-	ticker := time.NewTicker(corruptionPoll)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ticker.C:
-			c.recordTreeValidity()
-		case <-ctx.Done():
-			return
-		}
-	}
-}
-
-// recordTreeValidity lets the next start use the persisted Merkle trees, unless the database has
-// corruption.
-func (c *Cluster) recordTreeValidity() {
-	if err := c.replica.SetTreesTrusted(c.node.DB().Metrics().Damaged == 0); err != nil {
-		c.options.Logger.Warn("cannot record whether the stored Merkle trees are valid for the "+
-			"next start", "error", err)
-	}
-}
-
 // dataBytes estimates the size of the database.
 func (c *Cluster) dataBytes() int64 {
 	m := c.node.DB().Metrics()
@@ -379,115 +232,10 @@ func (c *Cluster) dataBytes() int64 {
 // placement returns the current placement.
 func (c *Cluster) placement() *ring.Placement { return c.replica.Placement() }
 
-func (c *Cluster) instant() env.Instant { return c.instantAt(time.Now()) }
-
-func (c *Cluster) instantAt(now time.Time) env.Instant {
-	return env.Instant{Since: now.Sub(c.born), WallMillis: now.UnixMilli() + c.clockOffset.Load()}
-}
-
 // expiryTime converts a reading of the local clock to the time by which values expire, in Unix
 // milliseconds.
 func (c *Cluster) expiryTime(now time.Time) int64 {
 	return c.core.Env.ExpiryTimeAt(c.instantAt(now))
-}
-
-// tickLoop ticks the core whenever it has a deadline, and logs changes of the members' liveness. A
-// step that creates an earlier deadline wakes the loop with tickBy (step.go).
-func (c *Cluster) tickLoop(ctx context.Context) {
-	timer := time.NewTimer(0)
-	defer timer.Stop()
-
-	warned := false
-	isStale := false
-	for {
-		select {
-		case <-timer.C:
-		case <-c.wake:
-			if left := c.sleeping.Get() - time.Since(c.born); left > 0 {
-				timer.Reset(left)
-				continue
-			}
-		case <-ctx.Done():
-			return
-		}
-
-		// The core cannot see whether this node's cache is full; see cache.go.
-		c.core.FullCaches.IsOwnFull.Store(c.node.IsCacheFull())
-		c.step(env.Event{Kind: env.EventTick})
-
-		// Schedule the next tick. A concurrent step may need an earlier one, and must not be
-		// missed. The wake time is therefore reset to Never first: either NextWake sees the
-		// deadline of that step, or the step finds Never and lowers the wake time itself.
-		c.sleeping.Set(env.Never)
-
-		// Sleep at least a millisecond, which is the resolution of the core's timeouts.
-		c.sleeping.Lower(max(c.core.NextWake(), time.Since(c.born)+time.Millisecond))
-		timer.Reset(c.sleeping.Get() - time.Since(c.born))
-
-		c.mu.Lock()
-		changes := c.core.Env.Members.Changes()
-		// Warn once if messages with another cluster ID have arrived, and a peer rejects this node.
-		warn := c.core.Counts.WrongCluster > 0 && c.core.Env.Standings[env.Rejecting] > 0 && !warned
-		c.mu.Unlock()
-
-		c.updateRejection()
-		isStale = c.logStaleUsers(isStale)
-		for _, o := range changes {
-			c.logLiveness(o)
-		}
-
-		if warn {
-			warned = true
-			c.options.Logger.Warn("rejecting messages from a node whose --cluster list or " +
-				"--buckets differ from this node's")
-		}
-	}
-}
-
-func (c *Cluster) logLiveness(o gossip.Change) {
-	level := slog.LevelWarn
-	if o.To == gossip.Alive {
-		level = slog.LevelInfo
-	}
-	c.options.Logger.Log(context.Background(), level, "peer is "+o.To.String(),
-		"node", string(o.ID), "before", o.From.String())
-}
-
-// HandlePeer processes messages from a peer. It does not retain them. It collects them in a batch,
-// sorted by shard, and then runs the shards (see step.go), which can reorder the messages.
-func (c *Cluster) HandlePeer(from string, msgs [][]byte) {
-	s := c.newStepBatch()
-	for _, msg := range msgs {
-		// A vote, which is a message of the consensus on the topology, is slow to process. It goes
-		// to controlLoop, so that it does not delay this peer's requests. But if the batch already
-		// has input for the control shard, such as a topology, the vote must not overtake that
-		// input, and joins the batch instead.
-		followsControl := s.Pending()&(1<<env.Control) != 0
-		if !followsControl && c.control.tryAddVote(ring.NodeID(from), msg) {
-			continue
-		}
-		// The control shard runs first, so a topology would overtake the earlier messages of the
-		// batch, and they would be rejected for their epoch. Before a topology is added, the shards
-		// therefore run until the batch is empty.
-		for len(msg) > 0 && env.Kind(msg[0]) == env.MsgTopology && s.Pending() != 0 {
-			c.round(s, allShards)
-		}
-		s.AddMessage(ring.NodeID(from), msg)
-	}
-	c.drive(s)
-}
-
-// PeerUp notifies the node that messages can now be sent to a peer.
-func (c *Cluster) PeerUp(name string) {
-	c.options.Logger.Info("connected", "node", name)
-	c.step(env.Event{Kind: env.EventLink, From: ring.NodeID(name), Up: true})
-	c.updateRejection()
-}
-
-// PeerDown notifies the node that messages can no longer be sent to a peer.
-func (c *Cluster) PeerDown(name string, err error) {
-	c.options.Logger.Info("connection lost", "node", name, "reason", err)
-	c.step(env.Event{Kind: env.EventLink, From: ring.NodeID(name)})
 }
 
 // Drain makes the node reject new client requests. Requests in flight and requests from peers are
@@ -510,13 +258,6 @@ func (c *Cluster) HandOver(ctx context.Context) {
 
 // Node returns the [Node] that serves local requests, such as status and checkpoints.
 func (c *Cluster) Node() *node.Node { return c.node }
-
-// Ring describes the cluster as this node sees it.
-func (c *Cluster) Ring() wire.Ring {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.core.Ring()
-}
 
 func (c *Cluster) health() stats.NodeHealth {
 	c.mu.Lock()

@@ -102,26 +102,9 @@ func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool
 	return body[1:], nil
 }
 
-// checkServingFor is like checkServing, with exemptions. A draining node still describes its ring,
-// and serves the requests of an InvokeHandler, whose invocation is in flight already. Those two
-// and requests about the members are also served while the local disk is stalled.
-func (c *Cluster) checkServingFor(ctx context.Context, kind wire.Kind) error {
-	err := c.checkServingWithoutDisk()
-	switch {
-	case err == wire.ErrDraining && (kind == wire.KindRing || c.invocations.isHandler(ctx)):
-		return nil
-	case err != nil || kind == wire.KindRing || kind == wire.KindMembers:
-		return err
-	}
-	if err := c.replica.StallError(); err != nil && !c.invocations.isHandler(ctx) {
-		return err
-	}
-	return nil
-}
-
 // invoke performs an EffectInvoke: it runs the handler on a new goroutine, and passes the response
 // back to the core. An invocation with an attempt is one whose sender may inquire about the
-// outcome; see tracked.go. A node that does not track invocations could not tell the
+// outcome; see invoke_tracked.go. A node that does not track invocations could not tell the
 // outcome, and responds as if it had no handler.
 func (c *Cluster) invoke(s *stepBatch, e *env.Effect) {
 	op, _ := wire.DecodeOp(e.Message) // the core has decoded it before

@@ -5,8 +5,6 @@ import (
 	"context"
 	"time"
 
-	"kvd/lsm/budget"
-	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sender"
 	"kvd/replication/node"
 	"kvd/replication/ring"
@@ -103,23 +101,6 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	return append(dst, resp...), nil
 }
 
-// callCore passes a request to the core and waits for the response, which arrives by the deadline.
-func (c *Cluster) callCore(ctx context.Context, req []byte) []byte {
-	hasWaited := c.awaitEviction(ctx, req)
-	answer := make(chan []byte, 1)
-	lease := budget.LeaseOf(ctx)
-	deliver := func(resp []byte) {
-		answer <- c.node.ReserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
-	}
-	c.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
-		[]func([]byte){deliver}, c.invocations.isHandler(ctx))
-	if hasWaited {
-		// Report a lack of replicas as an overload, which the client retries; see cache.go.
-		return afterDelay(<-answer)
-	}
-	return <-answer
-}
-
 // Starts reports whether Start accepts req. It accepts reads and writes, unless the work queue is
 // so long that Start might block, or a write must wait for eviction. The transport then uses Call.
 func (c *Cluster) Starts(req []byte) bool {
@@ -136,44 +117,6 @@ func (c *Cluster) Starts(req []byte) bool {
 // Start passes requests to the core. Each request receives a response by its deadline.
 func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
 	c.start(reqs, deadlines, answers, false) // false: the limit on requests in flight applies
-}
-
-// start implements Start. areAccepted exempts the requests from the limit on those in flight. It is
-// set for the requests of an InvokeHandler, whose invocation the node has accepted already.
-func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte),
-	areAccepted bool) {
-	now := time.Now()
-	reads := c.node.Counters.Keys.NoteRequests(reqs)
-	s := c.newStepBatch()
-	for i, req := range reqs {
-		s.calls = append(s.calls, pendingCall{kind: wire.Kind(req[0]), began: now,
-			answer: answers[i]})
-		if reads != nil {
-			s.calls[i].read = reads[i]
-		}
-	}
-
-	var isOpen bool
-	s.tokens, isOpen = c.calls.add(s.tokens[:0], s.calls)
-	clear(s.calls)
-	s.calls = s.calls[:0]
-
-	for i, req := range reqs {
-		switch left := deadlines[i].Sub(now); {
-		case !isOpen:
-			answers[i](wire.AppendError(nil, wire.ErrDraining))
-		case left > 0:
-			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
-			s.AddRequest(s.tokens[i], req, now.Sub(c.born)+left, areAccepted)
-		default:
-			// The deadline has passed already.
-			if call, ok := c.calls.take(s.tokens[i]); ok {
-				c.deliverResponses([]answeredCall{
-					{call, wire.AppendError(nil, context.DeadlineExceeded)}})
-			}
-		}
-	}
-	c.drive(s)
 }
 
 // serveBasic serves a basic request, from a client that is unaware of clusters, at QUORUM. Of
@@ -244,4 +187,21 @@ func (c *Cluster) await(ctx context.Context, req []byte) []byte {
 	case <-c.node.Draining():
 	}
 	return []byte{byte(wire.StatusOK)}
+}
+
+// checkServingFor is like checkServing, with exemptions. A draining node still describes its ring,
+// and serves the requests of an InvokeHandler, whose invocation is in flight already. Those two
+// and requests about the members are also served while the local disk is stalled.
+func (c *Cluster) checkServingFor(ctx context.Context, kind wire.Kind) error {
+	err := c.checkServingWithoutDisk()
+	switch {
+	case err == wire.ErrDraining && (kind == wire.KindRing || c.invocations.isHandler(ctx)):
+		return nil
+	case err != nil || kind == wire.KindRing || kind == wire.KindMembers:
+		return err
+	}
+	if err := c.replica.StallError(); err != nil && !c.invocations.isHandler(ctx) {
+		return err
+	}
+	return nil
 }

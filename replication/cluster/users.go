@@ -57,17 +57,3 @@ func (m memberUsers) Change(ctx context.Context, change access.Change) (resp wir
 		return resp, fmt.Errorf("%w: %v", wire.ErrInDoubt, ctx.Err())
 	}
 }
-
-// logStaleUsers logs when the node starts or stops refusing clients for lack of the current users.
-// It returns the argument for the next call.
-func (c *Cluster) logStaleUsers(wasStale bool) (isStale bool) {
-	isStale = c.node.Guard().Stale()
-	switch {
-	case isStale && !wasStale:
-		c.options.Logger.Warn("refusing clients until this node has received the current users " +
-			"from another member")
-	case wasStale && !isStale:
-		c.options.Logger.Info("received the current users")
-	}
-	return isStale
-}

@@ -70,7 +70,7 @@ const (
 		`linear|linear/(attempt|floor)|feed|feed/feedserver|sender|sim|sim/\w+))/\w+\.go$|` +
 		`^(lsm/batch|lsm/procs/controller|replication/stats/(throttle|counts|health)|` +
 		`replication/node/(destination|layout)|` +
-		`replication/cluster/(admission|backupcheckpoint|join|layout|settings|topology_load))\.go$`
+		`replication/cluster/(admission_claim|backupcheckpoint|join|layout|options|settings|start))\.go$`
 	shells = `^(compaction/run|replication/wire/deadline|replication/internal/sim/run)\.go$`
 )
 

@@ -7,7 +7,7 @@ import (
 	"kvd/replication/internal/member/env"
 )
 
-// This file divides a large batch of inputs among several goroutines. See step.go for the
+// This file divides a large batch of inputs among several goroutines. See loop.go for the
 // stages that a batch passes through.
 
 // minInputsPerGoroutine is the least work that repays waking another processor.

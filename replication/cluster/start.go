@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 
@@ -108,4 +109,37 @@ func (o *Options) placeOf(t *ring.Topology) (*ring.Placement, error) {
 		return nil, fmt.Errorf("%s is not a member of the cluster", o.Self)
 	}
 	return place, nil
+}
+
+// recordMembers records in the store with which members the node starts. known is the result of
+// firstTopology, and place is that of placeOf.
+func (o *Options) recordMembers(store replica.EngineStore, known register.Value,
+	place *ring.Placement) (err error) {
+	switch {
+	case place.Epoch > 1:
+		// The epoch starts at 1, so the members have changed. No member list describes the store
+		// any longer, even if it loses its topology.
+		err = replica.InvalidatePlacement(store, place)
+	case place.Epoch == 1 && o.Placement != nil:
+		// The member list is binding until the first change.
+		err = replica.ClaimPlacement(store, o.Placement)
+	}
+
+	// The node may stop before it stores the next topology, so it stores this one.
+	isNewClusterOfOne := known.Version == 1 && len(place.Members) == 1
+	if err == nil && (o.Topology != nil || isNewClusterOfOne) {
+		err = replica.SaveTopology(store, known.AppendTo(nil), false) // false: the same generation
+	}
+	return err
+}
+
+// clusterID derives the ID of a cluster from its certificate authority, its initial placement and
+// its conflict resolution policies.
+func clusterID(authority uint64, p *ring.Placement, policies uint64) uint64 {
+	b := binary.LittleEndian.AppendUint64(nil, authority)
+	b = binary.LittleEndian.AppendUint64(b, p.Digest())
+	if policies != 0 {
+		b = binary.LittleEndian.AppendUint64(b, policies)
+	}
+	return ring.KeyHash(b)
 }

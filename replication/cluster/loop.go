@@ -2,18 +2,12 @@ package cluster
 
 import (
 	"cmp"
-	"context"
-	"time"
 
-	"kvd/lsm/budget"
 	"kvd/lsm/procs"
 	"kvd/replication/internal/core"
-	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/internal/sender"
 	"kvd/replication/stats"
-	"kvd/replication/wire"
 )
 
 // This file runs the core, the node's state machine, which does no I/O: it receives events, and
@@ -132,16 +126,6 @@ func (c *Cluster) react(s *stepBatch, shards uint32) {
 	c.tickBy(wakeAt)
 }
 
-// tickBy makes tickLoop wake at the given time or earlier.
-func (c *Cluster) tickBy(at time.Duration) {
-	if c.sleeping.Lower(at) {
-		select {
-		case c.wake <- struct{}{}:
-		default:
-		}
-	}
-}
-
 // respondAndSend performs the effects of s that concern clients and the transport.
 func (c *Cluster) respondAndSend(s *stepBatch) {
 	for i := range s.Out.Effects {
@@ -168,29 +152,6 @@ func (c *Cluster) respondAndSend(s *stepBatch) {
 	}
 }
 
-// deliverResponses delivers responses and counts them in the statistics.
-func (c *Cluster) deliverResponses(all []answeredCall) {
-	if len(all) == 0 {
-		return
-	}
-
-	now := time.Now()
-	for i := range all {
-		a := &all[i]
-		// A missing key, an unmet condition and a request for another attempt (see sender.Refusal)
-		// are normal outcomes, so they do not count as failures.
-		s := attempt.StatusOf(a.resp)
-		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition ||
-			sender.IsRefusal(a.resp)
-		c.node.Counters.Ops[a.kind].Record(now.Sub(a.began), ok)
-		if a.read != nil {
-			c.node.Counters.Keys.Record(a.read, len(a.resp), true, now) // true: it was sampled
-		}
-		a.answer(a.resp)
-		a.resp = nil // the memory budget covers only the caller's copy, so free this one
-	}
-}
-
 // execute performs the effects that respondAndSend leaves. It hands Work that would block to the
 // workers.
 func (c *Cluster) execute(s *stepBatch, effects []env.Effect) {
@@ -203,7 +164,7 @@ func (c *Cluster) execute(s *stepBatch, effects []env.Effect) {
 		case env.EffectWork:
 			if sync, done := c.replica.TryDo(e.Work); done {
 				c.executed(s, e.Work, sync)
-			} else if staysInBatch(e.Work) { // for the readers; see uncached.go
+			} else if staysInBatch(e.Work) { // for the readers; see workers_uncached.go
 				s.uncached = append(s.uncached, e.Work)
 			} else {
 				c.enqueue(e.Work)
@@ -216,72 +177,4 @@ func (c *Cluster) execute(s *stepBatch, effects []env.Effect) {
 		clear(s.uncached)
 		s.uncached = s.uncached[:0]
 	}
-}
-
-// enqueue hands w to the workers. If their queue is full, the caller waits for w, which
-// applies backpressure to the source of the load.
-func (c *Cluster) enqueue(w *replica.Work) {
-	if c.schedule(w) { // background work goes to its own scheduler
-		return
-	}
-	if !c.workMemory.admit(w) {
-		c.refuse(w, budget.ErrExhausted)
-		return
-	}
-
-	queue := c.work
-	if w.IsBulk() {
-		queue = c.bulk
-	}
-
-	select {
-	case queue <- w:
-	default:
-		c.doOverflow(w)
-	}
-}
-
-func (c *Cluster) workLoop(ctx context.Context, queue chan *replica.Work) {
-	for {
-		select {
-		case w := <-queue:
-			c.doUnlessLate(w)
-		case <-ctx.Done():
-			return
-		}
-	}
-}
-
-// do executes w, and may first wait for memory; see memory.go.
-func (c *Cluster) do(w *replica.Work) {
-	c.doWithinBudget(w)
-}
-
-// complete passes the result of w to the core, unless no operation waits for it (env.ForNothing).
-// sync says that w must become durable before that operation may continue.
-func (c *Cluster) complete(w *replica.Work, sync bool) {
-	if w.Result.Err != nil {
-		c.logBackgroundError(w)
-	}
-	if w.For == env.ForNothing {
-		return
-	}
-	s := c.newStepBatch()
-	c.executed(s, w, sync)
-	c.drive(s)
-}
-
-// executed queues the event for Work that has become visible. The core owns w until it has handled
-// that event. If w needs a sync, it then goes to a syncer, which delivers a second event. A read
-// is refused instead if there is no memory to keep its result until then.
-func (c *Cluster) executed(s *stepBatch, w *replica.Work, sync bool) {
-	switch {
-	case !sync:
-		c.workMemory.finish(w)
-	case c.workMemory.admitResult(w):
-		s.unsynced = append(s.unsynced, w)
-	default:
-		c.workMemory.setRefused(w, budget.ErrExhausted)
-	}
-	s.AddWork(w)
 }

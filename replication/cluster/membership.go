@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // ErrReplaced stops a node whose disk has been replaced by another one. The old disk may hold data
@@ -143,9 +144,17 @@ func (c *Cluster) signalGone(why error) {
 	}
 }
 
-// PeerHostUnknown is called when a peer's host name cannot be resolved. The transport retries
-// indefinitely, because the name of a container may be registered after its node has started.
-func (c *Cluster) PeerHostUnknown(name string, err error) {
-	c.options.Logger.Warn("cannot resolve the host name of a peer; retrying",
-		"node", name, "reason", err)
+// Settings returns the cluster-wide settings as this node knows them. The caller must not modify
+// them.
+func (c *Cluster) Settings() ring.Settings {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.core.Topology.Manager.Settings()
+}
+
+// Ring describes the cluster as this node sees it.
+func (c *Cluster) Ring() wire.Ring {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.core.Ring()
 }
