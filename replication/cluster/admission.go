@@ -2,20 +2,52 @@ package cluster
 
 import (
 	"errors"
+	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 )
 
-// The methods here make a Cluster the gate of its transport (netquic.PeerGate), which decides
-// whether a node with a valid certificate may connect. A copy of a node has the same certificate as
-// the original, so each node also sends a claim, which identifies its cluster, disk and topology.
-// The rules that judge a claim, and the reasons for a rejection, are in admission_claim.go.
+// admission decides which peers may connect to this node, and whether the node may serve clients.
 //
-// A rival is another connection that is open under the name of a connecting node. It belongs either
-// to a copy of that node, or to its previous process, which was killed.
+// It is the gate of the transport (netquic.PeerGate), which decides whether a node with a valid
+// certificate may connect. A copy of a node has the same certificate as the original, so each node
+// also sends a claim, which identifies its cluster, disk and topology. The rules that judge a
+// claim, and the reasons for a rejection, are in admission_claim.go. A rival is another connection
+// that is open under the name of a connecting node. It belongs either to a copy of that node, or to
+// its previous process, which was killed.
+//
+// The peers judge this node in the same way. It refuses clients while most of them reject it
+// (admission_rejected.go), or while it appears to have bootstrapped a second cluster
+// (admission_nonmember.go). Every request checks that with checkServing, which takes no lock.
+type admission struct {
+	self       ring.NodeID
+	core       *core.Core
+	replica    *replica.Replica
+	node       *node.Node
+	loop       *eventLoop
+	membership *membership
+	clock      *clock
+	log        *slog.Logger
+
+	// beganWithoutData means that the node had no objects when it started, and that the bootstrap
+	// was not complete then; see FormerCluster.
+	beganWithoutData bool
+
+	rejected atomic.Pointer[rejectedError] // if set, client requests are rejected with it
+	// second is set when a second cluster counts this node as its member. It describes the last
+	// call from that cluster.
+	second atomic.Pointer[secondClusterError]
+
+	exclusion  exclusion // under core.Mutex; how long this node has been rejected
+	rejections streaks   // of peer connections, in both directions
+}
 
 const (
 	// rivalTimeout is longer than the connection of a killed process stays open. A rival that
@@ -59,28 +91,28 @@ func (s *streaks) repeat(name, event string) (lasted time.Duration, isFirst bool
 }
 
 // PeerClaim returns what this node states about itself when it connects to a peer.
-func (c *Cluster) PeerClaim() []byte {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return ownClaim(c.core.Env).encode()
+func (a *admission) PeerClaim() []byte {
+	a.core.Mutex.Lock()
+	defer a.core.Mutex.Unlock()
+	return ownClaim(a.core.Env).encode()
 }
 
 // AdmitPeer returns "" if the node that connects from addr may act as the member with this name,
 // and otherwise the reason for rejecting it. rival is the address of another connection with the
 // same name.
-func (c *Cluster) AdmitPeer(name, addr, rival string, claim []byte) (rejection string) {
+func (a *admission) AdmitPeer(name, addr, rival string, claim []byte) (rejection string) {
 	from := caller{claim: decodeClaim(claim), addr: addr, hasRival: rival != ""}
-	c.mu.Lock()
-	own := ownClaim(c.core.Env)
-	onRecordedDisk := c.core.Env.OnRecordedDisk()
-	m, isMember := c.core.Env.Place.Member(ring.NodeID(name))
-	from.isReached = c.core.Env.Link(m.ID).Up || addr == m.Addr
-	c.mu.Unlock()
+	a.core.Mutex.Lock()
+	own := ownClaim(a.core.Env)
+	onRecordedDisk := a.core.Env.OnRecordedDisk()
+	m, isMember := a.core.Env.Place.Member(ring.NodeID(name))
+	from.isReached = a.core.Env.Link(m.ID).Up || addr == m.Addr
+	a.core.Mutex.Unlock()
 
 	// A non-member has no recorded disk to compare. Its call may still show that this node has
 	// bootstrapped a second cluster; see admission_nonmember.go.
 	if !isMember {
-		c.handleNonMember(name, own, from)
+		a.handleNonMember(name, own, from)
 		return ""
 	}
 
@@ -89,34 +121,34 @@ func (c *Cluster) AdmitPeer(name, addr, rival string, claim []byte) (rejection s
 		return ""
 	}
 
-	lasted, isFirst := c.rejections.repeat(name, "rejected: "+rejection)
+	lasted, isFirst := a.rejections.repeat(name, "rejected: "+rejection)
 	if isFirst {
-		c.options.Logger.Warn("rejected a connection from a node", "node", name, "address", addr,
+		a.log.Warn("rejected a connection from a node", "node", name, "address", addr,
 			"reason", rejection)
 	}
 	// The duplicate has persisted, so report that two nodes use this ID.
 	if rejection == rejectDuplicate && lasted > rivalTimeout/2 {
-		c.PeerDuplicated(name, []string{rival, addr})
+		a.PeerDuplicated(name, []string{rival, addr})
 	}
 	return rejection
 }
 
 // PeerRefused notifies the node that it rejected a peer's certificate or, if byPeer is set, that
 // the peer rejected this node's certificate.
-func (c *Cluster) PeerRefused(name string, byPeer bool, err error) {
-	switch _, isMember := c.placement().Member(ring.NodeID(name)); {
+func (a *admission) PeerRefused(name string, byPeer bool, err error) {
+	switch _, isMember := a.replica.Placement().Member(ring.NodeID(name)); {
 	case byPeer:
-		c.warnUnlessConnected(name, err, "a peer rejects this node as a non-member, as declared "+
+		a.warnUnlessConnected(name, err, "a peer rejects this node as a non-member, as declared "+
 			"dead, or for an invalid certificate; the peer's log has the reason")
-		c.mu.Lock()
-		c.core.Env.SetStanding(ring.NodeID(name), env.Rejecting)
-		c.mu.Unlock()
-		c.updateRejection()
+		a.core.Mutex.Lock()
+		a.core.Env.SetStanding(ring.NodeID(name), env.Rejecting)
+		a.core.Mutex.Unlock()
+		a.updateRejection()
 	case name != "" && !isMember:
-		c.warnUnlessConnected(name, err,
+		a.warnUnlessConnected(name, err,
 			"rejected a node that is not a member of the cluster or was declared dead")
 	default:
-		c.options.Logger.Warn("rejected a peer's certificate", "node", name, "reason", err)
+		a.log.Warn("rejected a peer's certificate", "node", name, "reason", err)
 	}
 }
 
@@ -127,26 +159,26 @@ const joinGrace = 3 * time.Second
 // warnUnlessConnected logs the rejection of a non-member. A node that has just joined connects to
 // the members at once, and those that have not learned of it yet reject it. That is harmless, so
 // the message becomes a warning only if the two nodes are still not connected after joinGrace.
-func (c *Cluster) warnUnlessConnected(name string, err error, message string) {
-	c.options.Logger.Info(message, "node", name, "reason", err)
+func (a *admission) warnUnlessConnected(name string, err error, message string) {
+	a.log.Info(message, "node", name, "reason", err)
 
 	time.AfterFunc(joinGrace, func() {
-		c.mu.Lock()
-		_, isMember := c.core.Env.Place.Member(ring.NodeID(name))
-		isConnected := isMember && c.core.Env.Link(ring.NodeID(name)).Up
-		c.mu.Unlock()
+		a.core.Mutex.Lock()
+		_, isMember := a.core.Env.Place.Member(ring.NodeID(name))
+		isConnected := isMember && a.core.Env.Link(ring.NodeID(name)).Up
+		a.core.Mutex.Unlock()
 
-		if !isConnected && !c.stopped.Load() {
-			c.options.Logger.Warn(message, "node", name, "reason", err)
+		if !isConnected && !a.loop.stopped.Load() {
+			a.log.Warn(message, "node", name, "reason", err)
 		}
 	})
 }
 
 // PeerRejected is called each time a peer rejects a connection from this node.
-func (c *Cluster) PeerRejected(name, rejection string) {
-	lasted, isFirst := c.rejections.repeat(name, "rejects: "+rejection)
+func (a *admission) PeerRejected(name, rejection string) {
+	lasted, isFirst := a.rejections.repeat(name, "rejects: "+rejection)
 	if isFirst {
-		c.options.Logger.Warn("a node rejects connections from this one", "node", name, "reason",
+		a.log.Warn("a node rejects connections from this one", "node", name, "reason",
 			rejection)
 	}
 	// rejectForked means that this node comes from a later forced recovery than the peer, so the
@@ -156,18 +188,18 @@ func (c *Cluster) PeerRejected(name, rejection string) {
 		return
 	}
 
-	c.mu.Lock()
-	c.core.Env.SetStanding(ring.NodeID(name), env.Rejecting)
-	isAdmitted := c.core.Env.Standings[env.Accepting] > 0
-	c.mu.Unlock()
+	a.core.Mutex.Lock()
+	a.core.Env.SetStanding(ring.NodeID(name), env.Rejecting)
+	isAdmitted := a.core.Env.Standings[env.Accepting] > 0
+	a.core.Mutex.Unlock()
 
 	// The node rejects clients while more peers reject it than accept it. It stops altogether if
 	// its disk has been replaced, or if it is a duplicate that no peer admits.
-	c.updateRejection()
+	a.updateRejection()
 	switch {
 	case rejection == rejectReplaced:
-		c.signalGone(ErrReplaced)
+		a.membership.signalGone(ErrReplaced)
 	case rejection == rejectDuplicate && lasted > rivalTimeout && !isAdmitted:
-		c.signalGone(errDuplicate)
+		a.membership.signalGone(errDuplicate)
 	}
 }

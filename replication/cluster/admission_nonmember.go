@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"time"
 
-	"kvd/replication/internal/member/env"
 	"kvd/replication/wire"
 )
 
@@ -21,19 +20,19 @@ import (
 
 // WatchesNonMembers reports whether this node may have begun a second cluster: it is the only
 // member that its cluster has ever had, or has not completed the bootstrap.
-func (c *Cluster) WatchesNonMembers() bool {
-	return c.hasAlwaysBeenOnlyMember() || c.isBootstrapping()
+func (a *admission) WatchesNonMembers() bool {
+	return a.hasAlwaysBeenOnlyMember() || a.isBootstrapping()
 }
 
-func (c *Cluster) hasAlwaysBeenOnlyMember() bool {
-	place := c.placement()
+func (a *admission) hasAlwaysBeenOnlyMember() bool {
+	place := a.replica.Placement()
 	return place.Epoch == 1 && len(place.Members) == 1
 }
 
 // isBootstrapping reports whether this node was started with a list of several members, and still
 // has version 1 of the topology, which it has built from that list. A turn is such a version.
-func (c *Cluster) isBootstrapping() bool {
-	return c.core.Env.PublishedVersion() == 1 && len(c.placement().Members) > 1
+func (a *admission) isBootstrapping() bool {
+	return a.core.Env.PublishedVersion() == 1 && len(a.replica.Placement().Members) > 1
 }
 
 // secondClusterError refuses clients of a node that another cluster counts as its member.
@@ -68,7 +67,7 @@ func (e *secondClusterError) Unwrap() error { return wire.ErrDraining }
 // shows that this node has bootstrapped a second cluster, the node starts to refuse clients. A
 // claim is what a node states about its cluster, disk and topology when it connects; see peerClaim.
 // The argument own is that of this node.
-func (c *Cluster) handleNonMember(name string, own peerClaim, from caller) {
+func (a *admission) handleNonMember(name string, own peerClaim, from caller) {
 	// The node goes on only in the two cases at the top of this file:
 	//
 	//   - The caller's cluster has another ID, and this node has always been the only member.
@@ -79,40 +78,40 @@ func (c *Cluster) handleNonMember(name string, own peerClaim, from caller) {
 	// ID.
 	hasSameID := from.claim != nil && from.claim.cluster == own.cluster && !own.restored
 	hasOutdatedList := hasSameID && !from.claim.restored && from.claim.version > 1 &&
-		c.isBootstrapping()
-	if !hasOutdatedList && (hasSameID || !c.hasAlwaysBeenOnlyMember()) {
+		a.isBootstrapping()
+	if !hasOutdatedList && (hasSameID || !a.hasAlwaysBeenOnlyMember()) {
 		return
 	}
 
-	err := &secondClusterError{self: string(c.options.Self), by: name, addr: from.addr,
-		seen: time.Now(), hasList: hasOutdatedList, hasData: !c.hasNoData()}
-	if c.secondCluster() == nil {
-		c.options.Logger.Error("rejecting client requests", "reason", err)
+	err := &secondClusterError{self: string(a.self), by: name, addr: from.addr,
+		seen: time.Now(), hasList: hasOutdatedList, hasData: !a.hasNoData()}
+	if a.secondCluster() == nil {
+		a.log.Error("rejecting client requests", "reason", err)
 	}
-	c.second.Store(err)
+	a.second.Store(err)
 }
 
-func (c *Cluster) hasNoData() bool {
-	return c.beganWithoutData && c.replica.ObjectsWritten() == 0
+func (a *admission) hasNoData() bool {
+	return a.beganWithoutData && a.replica.ObjectsWritten() == 0
 }
 
 // secondCluster returns an error while the node refuses clients because it has bootstrapped a
 // second cluster, and otherwise nil.
-func (c *Cluster) secondCluster() error {
-	switch err := c.second.Load(); {
+func (a *admission) secondCluster() error {
+	switch err := a.second.Load(); {
 	case err == nil:
 		// No member of another cluster has connected.
-	case err.hasList && c.isBootstrapping(), !err.hasList && time.Since(err.seen) < redialInterval:
+	case err.hasList && a.isBootstrapping(), !err.hasList && time.Since(err.seen) < redialInterval:
 		return err
 	}
 	return nil
 }
 
 // FormerCluster returns the address of a member of the cluster that this node should rejoin with
-// [Cluster.Rejoin], or "". There is one if this node has no data and an outdated member list, and
+// Rejoin, or "". There is one if this node has no data and an outdated member list, and
 // that member has called it.
-func (c *Cluster) FormerCluster() (addr string) {
-	if err := c.second.Load(); err != nil && c.isBootstrapping() && c.hasNoData() {
+func (a *admission) FormerCluster() (addr string) {
+	if err := a.second.Load(); err != nil && a.isBootstrapping() && a.hasNoData() {
 		return err.addr
 	}
 	return ""
@@ -120,17 +119,14 @@ func (c *Cluster) FormerCluster() (addr string) {
 
 // Rejoin adopts the encoded topology that the caller has fetched from the address that
 // FormerCluster returned. It does nothing if FormerCluster no longer returns an address.
-func (c *Cluster) Rejoin(topology []byte) {
+func (a *admission) Rejoin(topology []byte) {
 	adopt := func() {
-		if c.FormerCluster() == "" {
+		if a.FormerCluster() == "" {
 			return
 		}
-		if err := c.core.Topology.Manager.ApplyEncoded(topology); err != nil {
-			c.options.Logger.Error("cannot rejoin the cluster", "error", err)
+		if err := a.core.Topology.Manager.ApplyEncoded(topology); err != nil {
+			a.log.Error("cannot rejoin the cluster", "error", err)
 		}
 	}
-
-	s := c.newStepBatch()
-	s.AddTasks([]env.Task{{Shard: env.Control, Run: adopt}})
-	c.drive(s)
+	a.loop.runInControl(adopt)
 }

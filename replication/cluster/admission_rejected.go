@@ -28,22 +28,22 @@ func (e *rejectedError) Error() string {
 func (e *rejectedError) Unwrap() error { return wire.ErrDraining }
 
 // checkServing returns the reason why client requests are rejected, or nil if they are served.
-func (c *Cluster) checkServing() error {
-	if err := c.checkServingWithoutDisk(); err != nil {
+func (a *admission) checkServing() error {
+	if err := a.checkServingWithoutDisk(); err != nil {
 		return err
 	}
-	return c.replica.StallError()
+	return a.replica.StallError()
 }
 
 // checkServingWithoutDisk is checkServing for requests that do not need the local disk.
-func (c *Cluster) checkServingWithoutDisk() error {
-	if c.node.IsDraining() {
+func (a *admission) checkServingWithoutDisk() error {
+	if a.node.IsDraining() {
 		return wire.ErrDraining
 	}
-	if e := c.rejected.Load(); e != nil {
+	if e := a.rejected.Load(); e != nil {
 		return e
 	}
-	return c.secondCluster()
+	return a.secondCluster()
 }
 
 // exclusion tracks how long this node has been rejected, and whether that has been logged.
@@ -57,47 +57,47 @@ type exclusion struct {
 const exclusionPause = 2 * time.Second
 
 // updateRejection makes the node reject clients while more peers reject it than accept it.
-func (c *Cluster) updateRejection() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+func (a *admission) updateRejection() {
+	a.core.Mutex.Lock()
+	defer a.core.Mutex.Unlock()
 
 	// was is the error with which clients have been rejected so far, or nil. The first switch only
 	// logs. The second one replaces the error, which lists the peers that reject this node.
-	was, is := c.rejected.Load(), c.core.Env.IsRejected()
-	x := &c.exclusion
+	was, is := a.rejected.Load(), a.core.Env.IsRejected()
+	x := &a.exclusion
 	switch {
 	case is && was == nil:
 		*x = exclusion{since: time.Now()}
 	case is && !x.isLogged && time.Since(x.since) > exclusionPause:
 		x.isLogged = true
-		c.options.Logger.Error("rejecting client requests: the other members reject this node",
+		a.log.Error("rejecting client requests: the other members reject this node",
 			"reason", was)
 	case !is && was != nil && x.isLogged:
-		c.options.Logger.Info("serving client requests again: the other members accept this node")
+		a.log.Info("serving client requests again: the other members accept this node")
 	}
 
 	switch {
-	case is && (was == nil || len(was.by) != c.core.Env.Standings[env.Rejecting]):
-		c.rejected.Store(&rejectedError{c.core.Env.RejectedBy()})
+	case is && (was == nil || len(was.by) != a.core.Env.Standings[env.Rejecting]):
+		a.rejected.Store(&rejectedError{a.core.Env.RejectedBy()})
 	case !is && was != nil:
-		c.rejected.Store(nil)
+		a.rejected.Store(nil)
 	}
 }
 
 // PeerDuplicated is called repeatedly while two nodes use the same ID, with their addresses. If the
 // ID is this node's own, the other node's address is unknown.
-func (c *Cluster) PeerDuplicated(name string, addrs []string) {
+func (a *admission) PeerDuplicated(name string, addrs []string) {
 	id := ring.NodeID(name)
-	if id == c.options.Self {
-		self, _ := c.placement().Member(id)
+	if id == a.self {
+		self, _ := a.replica.Placement().Member(id)
 		addrs = []string{self.Addr, "elsewhere"}
 	}
 	slices.Sort(addrs)
-	c.mu.Lock()
-	isNew := c.core.NoteDuplicate(id, addrs, c.instant().Since)
-	c.mu.Unlock()
+	a.core.Mutex.Lock()
+	isNew := a.core.NoteDuplicate(id, addrs, a.clock.instant().Since)
+	a.core.Mutex.Unlock()
 	if isNew {
-		c.options.Logger.Error("two nodes use the same ID; stop one of them, or writes will be "+
+		a.log.Error("two nodes use the same ID; stop one of them, or writes will be "+
 			"lost", "node", name, "addresses", strings.Join(addrs, ", "))
 	}
 }

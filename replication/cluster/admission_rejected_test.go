@@ -137,7 +137,7 @@ func TestDuplicateNodeIDIsReported(t *testing.T) {
 			t.Errorf("logged %d times:\n%s", n, log.String())
 		}
 		time.Sleep(time.Minute)
-		c.step(env.Event{Kind: env.EventTick})
+		c.loop.step(env.Event{Kind: env.EventTick})
 		if r := c.Ring().Members; r[0].Duplicates != nil || r[1].Duplicates != nil {
 			t.Error("the duplicate is still reported a minute after it has stopped")
 		}

@@ -98,15 +98,15 @@ func TestSecondClusterRefusesClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := clusterOn(t, vfs.NewMem(), "data", 1)
 		c.AdmitPeer("n2", "host:1", "", peerClaim{cluster: c.id}.encode())
-		if err := c.checkServing(); err != nil {
+		if err := c.admission.checkServing(); err != nil {
 			t.Errorf("after a call from a copy of its own cluster: %v", err)
 		}
 		c.AdmitPeer("n2", "host:1", "", peerClaim{cluster: c.id + 1}.encode())
-		if err := c.checkServing(); !errors.Is(err, wire.ErrDraining) {
+		if err := c.admission.checkServing(); !errors.Is(err, wire.ErrDraining) {
 			t.Errorf("after a call from another cluster: %v", err)
 		}
 		time.Sleep(redialInterval)
-		if err := c.checkServing(); err != nil {
+		if err := c.admission.checkServing(); err != nil {
 			t.Errorf("when the other cluster is gone: %v", err)
 		}
 	})

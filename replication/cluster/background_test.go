@@ -39,7 +39,7 @@ type requestServer interface {
 // schedulerOf returns the scheduler of the background work of n, which server contains or is.
 func schedulerOf(n *node.Node, server requestServer) *background.Scheduler {
 	if c, isMember := server.(*Cluster); isMember {
-		return c.background
+		return c.workers.background
 	}
 	return n.Store().Scheduler()
 }

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"kvd/lsm"
@@ -31,7 +32,7 @@ type BackupCheckpoints struct {
 // The result is usable even if the deletion has failed.
 func (c *Cluster) BackupCheckpoints(dir string) (*BackupCheckpoints, error) {
 	s, err := checkpoint.New(c.options.Self, checkpointNode{c}, dir)
-	c.checkpoints.Store(s)
+	c.checkpoints.service.Store(s)
 	return &BackupCheckpoints{c, s}, err
 }
 
@@ -63,10 +64,10 @@ func (n checkpointNode) Topology() (epoch uint64, members []ring.NodeID) {
 }
 
 func (n checkpointNode) Send(to ring.NodeID, body []byte) bool {
-	n.c.mu.Lock()
+	n.c.core.Mutex.Lock()
 	e := n.c.core.Env
 	m := env.Message{Kind: env.MsgCheckpoint, Cluster: e.Mark, Epoch: e.Place.Epoch, Body: body}
-	n.c.mu.Unlock()
+	n.c.core.Mutex.Unlock()
 	return n.c.options.Send(to, uint8(env.ClassRequest), m.AppendTo(nil))
 }
 
@@ -78,9 +79,16 @@ func (n checkpointNode) Checkpoint(ctx context.Context, dir string, fixed func()
 	return n.c.node.DB().CheckpointContext(lsm.OnCheckpointFixed(ctx, fixed), dir)
 }
 
-// handleCheckpoint performs an EffectCheckpoint.
-func (c *Cluster) handleCheckpoint(e *env.Effect) {
-	if s := c.checkpoints.Load(); s != nil && s.Handle(e.To, e.Message) != nil {
-		c.node.Counters.Malformed.Add(1)
+// checkpointInbox passes the checkpoint messages of peers to the service, and drops them until
+// Cluster.BackupCheckpoints has created one.
+type checkpointInbox struct {
+	service   atomic.Pointer[checkpoint.Service]
+	malformed *atomic.Uint64
+}
+
+// handle performs an EffectCheckpoint.
+func (in *checkpointInbox) handle(e *env.Effect) {
+	if s := in.service.Load(); s != nil && s.Handle(e.To, e.Message) != nil {
+		in.malformed.Add(1)
 	}
 }

@@ -5,48 +5,56 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
-// A write to a cache bucket waits while a node that would store it has a full cache, so that
-// eviction can catch up. The core never blocks, so the Cluster delays the write before it passes it
-// to the core; see core.FullCaches.
+// cacheDelay makes a write to a cache bucket wait while a node that would store it has a full
+// cache, so that eviction can catch up. The core never blocks, so the write waits before it enters
+// the core. core.FullCaches records which peers have reported a full cache.
+type cacheDelay struct {
+	self        ring.NodeID
+	core        *core.Core
+	node        *node.Node
+	clock       *clock
+	invocations *invocations
+}
 
 // isAnyCacheFull reports whether this node has a full cache, or a peer has recently reported one.
 // It is cheap enough to precede every request.
-func (c *Cluster) isAnyCacheFull() bool {
-	until := c.core.FullCaches.AnyUntil()
-	return (until != 0 && time.Since(c.born) < until) || c.node.IsCacheFull()
+func (d *cacheDelay) isAnyCacheFull() bool {
+	until := d.core.FullCaches.AnyUntil()
+	return (until != 0 && d.clock.uptime() < until) || d.node.IsCacheFull()
 }
 
-func (c *Cluster) isCacheFullAt(id ring.NodeID) bool {
-	if id == c.options.Self {
-		return c.node.IsCacheFull()
+func (d *cacheDelay) isCacheFullAt(id ring.NodeID) bool {
+	if id == d.self {
+		return d.node.IsCacheFull()
 	}
-	return time.Since(c.born) < c.core.FullCaches.Until(id)
+	return d.clock.uptime() < d.core.FullCaches.Until(id)
 }
 
 // mustAwaitEviction reports whether awaitEviction would wait.
-func (c *Cluster) mustAwaitEviction(req []byte) bool {
-	return c.isAnyCacheFull() && slices.ContainsFunc(c.core.CacheWriters(req), c.isCacheFullAt)
+func (d *cacheDelay) mustAwaitEviction(req []byte) bool {
+	return d.isAnyCacheFull() && slices.ContainsFunc(d.core.CacheWriters(req), d.isCacheFullAt)
 }
 
 // awaitEviction delays requests while one of them writes to a full cache. It does not delay the
 // requests of an InvokeHandler, because the invocation that the handler executes has waited
 // already.
-func (c *Cluster) awaitEviction(ctx context.Context, reqs ...[]byte) (hasWaited bool) {
-	if !c.isAnyCacheFull() || ctx.Value(invocationKey{}) == &c.invocations {
+func (d *cacheDelay) awaitEviction(ctx context.Context, reqs ...[]byte) (hasWaited bool) {
+	if !d.isAnyCacheFull() || d.invocations.isHandler(ctx) {
 		return false
 	}
 	var writers []ring.NodeID
 	for _, req := range reqs {
-		writers = append(writers, c.core.CacheWriters(req)...)
+		writers = append(writers, d.core.CacheWriters(req)...)
 	}
-	isFull := func() bool { return slices.ContainsFunc(writers, c.isCacheFullAt) }
+	isFull := func() bool { return slices.ContainsFunc(writers, d.isCacheFullAt) }
 	hasWaited = isFull()
 	replica.AwaitEviction(ctx, isFull)
 	return hasWaited

@@ -27,8 +27,8 @@ func TestIdleMemberRenewsTheAnnouncementOfItsFullCache(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		for range 1000 {
 			time.Sleep(10 * time.Millisecond)
-			left := peer.core.FullCaches.Until(full.options.Self) - time.Since(peer.born)
-			if isKnown := peer.isCacheFullAt(full.options.Self); !isKnown || left < 300*time.Millisecond {
+			left := peer.core.FullCaches.Until(full.options.Self) - time.Since(peer.clock.born)
+			if isKnown := peer.cacheDelay.isCacheFullAt(full.options.Self); !isKnown || left < 300*time.Millisecond {
 				t.Fatalf("the last announcement lapses in %v; the peer delays writes: %v", left, isKnown)
 			}
 		}

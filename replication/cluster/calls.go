@@ -9,8 +9,23 @@ import (
 	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sender"
+	"kvd/replication/node"
 	"kvd/replication/wire"
 )
+
+// clientCalls passes the requests of clients to the core, and their responses back. The core knows
+// a request only by a token, for which the table keeps the caller's callback. Whoever removes the
+// call from the table responds to it, so each request has exactly one response: from the core, by
+// its deadline, or from failPending when the node stops.
+type clientCalls struct {
+	loop        *eventLoop
+	clock       *clock
+	node        *node.Node // counts the requests, and reserves the memory of responses
+	cacheDelay  *cacheDelay
+	invocations *invocations
+
+	table callTable
+}
 
 // pendingCall is a client request in flight.
 type pendingCall struct {
@@ -25,16 +40,16 @@ type answeredCall struct {
 	resp []byte
 }
 
-// callCore passes a request to the core and waits for the response, which arrives by the deadline.
-func (c *Cluster) callCore(ctx context.Context, req []byte) []byte {
-	hasWaited := c.awaitEviction(ctx, req)
+// call passes a request to the core and waits for the response, which arrives by the deadline.
+func (cc *clientCalls) call(ctx context.Context, req []byte) []byte {
+	hasWaited := cc.cacheDelay.awaitEviction(ctx, req)
 	answer := make(chan []byte, 1)
 	lease := budget.LeaseOf(ctx)
 	deliver := func(resp []byte) {
-		answer <- c.node.ReserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
+		answer <- cc.node.ReserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
 	}
-	c.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
-		[]func([]byte){deliver}, c.invocations.isHandler(ctx))
+	cc.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
+		[]func([]byte){deliver}, cc.invocations.isHandler(ctx))
 	if hasWaited {
 		// Report a lack of replicas as an overload, which the client retries; see cache.go.
 		return afterDelay(<-answer)
@@ -44,11 +59,11 @@ func (c *Cluster) callCore(ctx context.Context, req []byte) []byte {
 
 // start implements Start. areAccepted exempts the requests from the limit on those in flight. It is
 // set for the requests of an InvokeHandler, whose invocation the node has accepted already.
-func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte),
+func (cc *clientCalls) start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte),
 	areAccepted bool) {
 	now := time.Now()
-	reads := c.node.Counters.Keys.NoteRequests(reqs)
-	s := c.newStepBatch()
+	reads := cc.node.Counters.Keys.NoteRequests(reqs)
+	s := cc.loop.newStepBatch()
 	for i, req := range reqs {
 		s.calls = append(s.calls, pendingCall{kind: wire.Kind(req[0]), began: now,
 			answer: answers[i]})
@@ -58,7 +73,7 @@ func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(res
 	}
 
 	var isOpen bool
-	s.tokens, isOpen = c.calls.add(s.tokens[:0], s.calls)
+	s.tokens, isOpen = cc.table.add(s.tokens[:0], s.calls)
 	clear(s.calls)
 	s.calls = s.calls[:0]
 
@@ -68,20 +83,20 @@ func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(res
 			answers[i](wire.AppendError(nil, wire.ErrDraining))
 		case left > 0:
 			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
-			s.AddRequest(s.tokens[i], req, now.Sub(c.born)+left, areAccepted)
+			s.AddRequest(s.tokens[i], req, now.Sub(cc.clock.born)+left, areAccepted)
 		default:
 			// The deadline has passed already.
-			if call, ok := c.calls.take(s.tokens[i]); ok {
-				c.deliverResponses([]answeredCall{
+			if call, ok := cc.table.take(s.tokens[i]); ok {
+				cc.deliver([]answeredCall{
 					{call, wire.AppendError(nil, context.DeadlineExceeded)}})
 			}
 		}
 	}
-	c.drive(s)
+	cc.loop.drive(s)
 }
 
-// deliverResponses delivers responses and counts them in the statistics.
-func (c *Cluster) deliverResponses(all []answeredCall) {
+// deliver delivers responses and counts them in the statistics.
+func (cc *clientCalls) deliver(all []answeredCall) {
 	if len(all) == 0 {
 		return
 	}
@@ -94,22 +109,18 @@ func (c *Cluster) deliverResponses(all []answeredCall) {
 		s := attempt.StatusOf(a.resp)
 		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition ||
 			sender.IsRefusal(a.resp)
-		c.node.Counters.Ops[a.kind].Record(now.Sub(a.began), ok)
+		cc.node.Counters.Ops[a.kind].Record(now.Sub(a.began), ok)
 		if a.read != nil {
-			c.node.Counters.Keys.Record(a.read, len(a.resp), true, now) // true: it was sampled
+			cc.node.Counters.Keys.Record(a.read, len(a.resp), true, now) // true: it was sampled
 		}
 		a.answer(a.resp)
 		a.resp = nil // the memory budget covers only the caller's copy, so free this one
 	}
 }
 
-// failPending fails all requests in flight.
-func (c *Cluster) failPending() {
-	if !c.stopped.Swap(true) {
-		close(c.ended)
-	}
-	c.invocations.stop()
-	for _, p := range c.calls.close() {
+// failPending fails all requests in flight, and all later ones.
+func (cc *clientCalls) failPending() {
+	for _, p := range cc.table.close() {
 		err := wire.ErrDraining
 		mayBeApplied := p.kind == wire.KindWrite || p.kind == wire.KindBatch ||
 			p.kind == wire.KindChange || p.kind == wire.KindTransact || p.kind == wire.KindInvoke

@@ -5,12 +5,10 @@ import (
 	"hash/maphash"
 	"math/rand/v2"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"kvd/lsm"
 	"kvd/replication/internal/core"
-	"kvd/replication/internal/linear/checkpoint"
 	"kvd/replication/internal/member/background"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
@@ -18,6 +16,7 @@ import (
 	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/stats"
+	"kvd/replication/wire"
 )
 
 // Cluster is one member of a cluster. It combines a core, its storage engine and the goroutines
@@ -26,65 +25,37 @@ import (
 //
 // The core is a state machine that performs no I/O. It consumes events, such as a request or a peer
 // message, and returns effects: responses, messages, and storage operations, which are called
-// Work. Cluster performs these effects. The core has no goroutine of its own, so the goroutine
-// that has an event runs it. loop.go describes the stages, and the goroutines that execute
-// Work and sync it.
-//
-// The core is divided into shards, each with its own lock. Data shards serve client requests, and
+// Work. It is divided into shards, each with its own lock. Data shards serve client requests, and
 // the control shard handles gossip, the topology and background work. The topology is the agreed
 // state of the cluster: its members, the owners of each partition, and its settings. It is the
 // value of a Paxos register.
+//
+// Cluster itself only connects its parts and routes requests; each part owns its state. A request
+// passes admission, enters clientCalls, and becomes an input of the eventLoop. The loop hands each
+// effect to the part that performs it.
 type Cluster struct {
-	// Fixed after New.
-	node    *node.Node // serves the requests that involve no other node
-	replica *replica.Replica
 	options Options
 	id      uint64
-	born    time.Time          // the origin of the core's monotonic times
-	work    chan *replica.Work // Work that would block, for the workers
-	bulk    chan *replica.Work // the same for the bulk workers; see Work.IsBulk
-	syncers [3]*syncer         // by durability
-	control controlQueue       // events for controlLoop, which changes the topology
+	core    *core.Core
+	replica *replica.Replica
+	node    *node.Node // serves the requests that involve no other node
+	clock   clock
 
-	uncached    chan []*replica.Work // batches that need the disk
-	workMemory  workMemory           // limits queued Work; see workers_memory.go
-	localMemory *localMemory         // charges requests of the node to itself; see local.go
-	background  *background.Scheduler
-	checkpoints atomic.Pointer[checkpoint.Service] // see BackupCheckpoints
+	// The exported methods of the embedded parts are those of Cluster.
+	admission
+	membership
+	invocations
 
-	gone        chan error       // see Gone
-	loggedLevel atomic.Uint64    // the feature level; see logLevelRise
-	published   publishedMembers // the member list that the transport was last given
-
-	rejected  atomic.Pointer[rejectedError] // if set, client requests are rejected with it
-	exclusion exclusion                     // under mu; how long this node has been rejected
-
-	// rejections tracks repeated rejections of peer connections, in both directions; see
-	// admission.go.
-	rejections streaks
-	// second is set when a second cluster counts this node as its member. It describes the last
-	// call from that cluster; see admission_nonmember.go.
-	second atomic.Pointer[secondClusterError]
-
-	// beganWithoutData means that the node had no objects when it started, and that the bootstrap
-	// was not complete then; see FormerCluster.
-	beganWithoutData bool
-
-	core *core.Core
-	mu   *sync.Mutex // the lock of the core's control shard
-
-	calls           callTable     // the client requests in flight; see calls.go
-	invocations     invocations   // the calls of Invoke; see invoke.go
-	stepBatches     sync.Pool     // of *stepBatch
-	statelessCounts lockedCounts  // counters of the stepBatches; see loop_counts.go
-	processors      atomic.Int32  // for tests; 0 means as many as the process uses
-	clockOffset     atomic.Int64  // for tests; the milliseconds by which the wall clock is wrong
-	busy            atomic.Int32  // goroutines that are running shards
-	ioErrorMinute   atomic.Int64  // the last minute since born in which an I/O error was logged
-	stopped         atomic.Bool   // Run has returned; events are dropped
-	sleeping        core.WakeTime // when tickLoop wakes next
-	wake            chan struct{} // signaled when tickLoop must wake earlier
-	ended           chan struct{} // closed when stopped is set
+	cacheDelay  cacheDelay
+	outbox      outbox
+	localMemory *localMemory
+	checkpoints checkpointInbox
+	monitor     monitor
+	trees       treeValidity
+	workers     storageWorkers
+	calls       clientCalls
+	loop        eventLoop
+	ticker      ticker
 }
 
 // New returns a member that stores its data in db. The database must belong to this node, or
@@ -142,18 +113,7 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 	}
 
 	seed := new(maphash.Hash).Sum64()
-	c := &Cluster{
-		replica: r, options: o,
-		id: topology.Birth, born: time.Now(), gone: make(chan error, 1),
-		work: make(chan *replica.Work, workQueue), bulk: make(chan *replica.Work, workQueue),
-		wake: make(chan struct{}, 1), ended: make(chan struct{}),
-		control:  make(controlQueue, controlQueueLength),
-		uncached: make(chan []*replica.Work, uncachedQueue),
-	}
-
-	c.published.members = place.Members
-	// The version of the topology is 1 until the bootstrap is complete.
-	c.beganWithoutData = known.Version == 1 && !replica.MayHaveObjects(store)
+	c := &Cluster{options: o, id: topology.Birth, replica: r, clock: clock{born: time.Now()}}
 	c.core = core.New(env.Config{Self: o.Self, Placement: place, Cluster: c.id,
 		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
 		Incarnation: start.Incarnation, Fresh: start.Fresh, Empty: start.Empty,
@@ -162,61 +122,96 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 		MaxPending: maxPendingFor(o.Node.Memory)}, r,
 		core.Options{Copied: copied, Off: o.off, Modes: o.modes, IsConcurrent: true,
 			Guard: o.Node.Guard})
-
-	c.loggedLevel.Store(c.core.Env.Level())
 	c.core.Env.UseMemory(o.Node.Memory)
-	c.workMemory = newWorkMemory(o.Self, o.Node.Memory)
-	c.localMemory = newLocalMemory(o.Node.Memory)
-	c.mu = &c.core.Mutex
-	c.invocations.init()
-	c.background = c.newScheduler()
 
+	// The version of the topology is 1 until the bootstrap is complete.
+	c.connect(db, known.Version == 1 && !replica.MayHaveObjects(store))
+	return c, nil
+}
+
+// connect creates the node and the parts around the core. The parts refer to each other, so none
+// may be used until all exist.
+func (c *Cluster) connect(db *lsm.DB, beganWithoutData bool) {
+	o := &c.options
+	scheduler := c.newScheduler()
 	c.node = node.NewInMember(db, o.Node, node.Member{Ring: c.Ring, Health: c.health,
 		Caches: c.core.Caches, ExpiryTime: c.expiryTime, Users: memberUsers{c}, Leaders: leaders{c},
-		Background: c.background})
-	replica.SetRecency(r, c.node.Recency())
+		Background: scheduler})
+	replica.SetRecency(c.replica, c.node.Recency())
 
-	for d := range c.syncers {
-		c.syncers[d] = newSyncer(c, lsm.Durability(d))
-	}
-	return c, nil
+	running, cancel := context.WithCancel(context.Background())
+	c.loop = eventLoop{core: c.core, replica: c.replica, clock: &c.clock, ticker: &c.ticker,
+		control: make(controlQueue, controlQueueLength), running: running, cancel: cancel,
+		calls: &c.calls, outbox: &c.outbox, workers: &c.workers, invocations: &c.invocations,
+		membership: &c.membership, checkpoints: &c.checkpoints}
+	c.ticker = ticker{clock: &c.clock, wake: make(chan struct{}, 1)}
+	c.workers.init(&c.loop, c.node, o, scheduler)
+	c.outbox = outbox{transport: o.Send, core: c.core, waiting: c.workers.memory.queued,
+		running: running}
+	c.checkpoints = checkpointInbox{malformed: &c.node.Counters.Malformed}
+
+	c.calls = clientCalls{loop: &c.loop, clock: &c.clock, node: c.node, cacheDelay: &c.cacheDelay,
+		invocations: &c.invocations}
+	c.cacheDelay = cacheDelay{self: o.Self, core: c.core, node: c.node, clock: &c.clock,
+		invocations: &c.invocations}
+	c.invocations = invocations{core: c.core, loop: &c.loop, calls: &c.calls,
+		admission: &c.admission, clock: &c.clock,
+		ctx: context.WithValue(running, invocationKey{}, &c.invocations)}
+	c.localMemory = newLocalMemory(o.Node.Memory)
+
+	c.admission = admission{self: o.Self, core: c.core, replica: c.replica, node: c.node,
+		loop: &c.loop, membership: &c.membership, clock: &c.clock, log: o.Logger,
+		beganWithoutData: beganWithoutData}
+	c.membership = membership{self: o.Self, core: c.core, replica: c.replica, log: o.Logger,
+		onChange: o.Members, gone: make(chan error, 1), published: c.placement().Members}
+	c.membership.loggedLevel.Store(c.core.Env.Level())
+	c.monitor = monitor{core: c.core, guard: o.Node.Guard, log: o.Logger}
+	c.trees = treeValidity{db: db, replica: c.replica, log: o.Logger}
+}
+
+// newScheduler returns the scheduler for the background work of c, whose core must exist.
+func (c *Cluster) newScheduler() *background.Scheduler {
+	return background.New(background.Sources{
+		Transfers: c.core.Env.Throttle.Transfers,
+		Requests: func() stats.RequestTimes {
+			return c.node.RequestTimes(wire.KindRead, wire.KindWrite, wire.KindBatch,
+				wire.KindChange, wire.KindTransact)
+		},
+	})
 }
 
 // Run runs the node until ctx is done. Close the database only after Run has returned.
 func (c *Cluster) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
-	for range workers {
-		wg.Go(func() { c.workLoop(ctx, c.work) })
-		wg.Go(func() { c.readLoop(ctx) })
-	}
-	for range bulkWorkers {
-		wg.Go(func() { c.workLoop(ctx, c.bulk) })
-	}
-	for _, s := range c.syncers {
-		wg.Go(func() { s.loop(ctx) })
-	}
-
-	wg.Go(func() { c.background.Run(ctx) })
-	wg.Go(func() { c.tickLoop(ctx) })
-	wg.Go(func() { c.controlLoop(ctx) })
+	wg.Go(func() { c.workers.run(ctx) })
+	wg.Go(func() { c.ticker.run(ctx, c.tick, c.core.NextWake) })
+	wg.Go(func() { c.loop.controlLoop(ctx) })
 	wg.Go(func() {
 		if err := standalone.DropConverted(ctx, c.node.DB()); err != nil && ctx.Err() == nil {
 			c.options.Logger.Error("cannot delete the standalone data left over from the "+
 				"conversion to a cluster", "error", err)
 		}
 	})
-
-	wg.Go(func() { c.watchCorruption(ctx) })
-
+	wg.Go(func() { c.trees.watch(ctx) })
 	wg.Wait()
 
-	c.failPending()
-	c.workMemory.wait()
-	c.recordTreeValidity()
+	c.loop.stop()
+	c.calls.failPending()
+	c.workers.memory.wait()
+	c.trees.record()
 	if err := c.replica.RecordShutdown(c.core.Env.Config.Disk); err != nil {
 		c.options.Logger.Warn("cannot record the clean shutdown", "error", err)
 	}
 	return ctx.Err()
+}
+
+// tick lets the core act on its deadlines, and follows the result.
+func (c *Cluster) tick() {
+	// The core cannot see whether this node's cache is full; see cacheDelay.
+	c.core.FullCaches.IsOwnFull.Store(c.node.IsCacheFull())
+	c.loop.step(env.Event{Kind: env.EventTick})
+	c.admission.updateRejection()
+	c.monitor.report()
 }
 
 // dataBytes estimates the size of the database.
@@ -235,7 +230,7 @@ func (c *Cluster) placement() *ring.Placement { return c.replica.Placement() }
 // expiryTime converts a reading of the local clock to the time by which values expire, in Unix
 // milliseconds.
 func (c *Cluster) expiryTime(now time.Time) int64 {
-	return c.core.Env.ExpiryTimeAt(c.instantAt(now))
+	return c.core.Env.ExpiryTimeAt(c.clock.instantAt(now))
 }
 
 // Drain makes the node reject new client requests. Requests in flight and requests from peers are
@@ -246,12 +241,10 @@ func (c *Cluster) Drain() { c.node.Drain() }
 // forwarded are done, for at most a second. Call it after Drain, and before the transport closes.
 func (c *Cluster) HandOver(ctx context.Context) {
 	done := make(chan struct{})
-	s := c.newStepBatch()
-	s.Post(env.Control, func() { c.core.Env.HandOver(func() { close(done) }) })
-	c.drive(s)
+	c.loop.runInControl(func() { c.core.Env.HandOver(func() { close(done) }) })
 	select {
 	case <-done:
-	case <-c.ended:
+	case <-c.loop.running.Done():
 	case <-ctx.Done():
 	}
 }
@@ -260,10 +253,10 @@ func (c *Cluster) HandOver(ctx context.Context) {
 func (c *Cluster) Node() *node.Node { return c.node }
 
 func (c *Cluster) health() stats.NodeHealth {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	c.core.Mutex.Lock()
+	defer c.core.Mutex.Unlock()
 	h := c.core.Health()
-	if err := c.secondCluster(); err != nil {
+	if err := c.admission.secondCluster(); err != nil {
 		h.NotReady = err.Error()
 	}
 	return h

@@ -327,7 +327,7 @@ func TestStoppedNodeRespondsImmediately(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	l.stop()
 	for end := time.Now().Add(testnode.HangTimeout); ; time.Sleep(time.Millisecond) {
-		if l.nodes[0].stopped.Load() {
+		if l.nodes[0].loop.stopped.Load() {
 			break
 		}
 		if time.Now().After(end) {
@@ -346,8 +346,8 @@ func TestStoppedNodeReportsInFlightWritesInDoubt(t *testing.T) {
 	l := newLocalCluster(t, 3)
 	c := l.nodes[0]
 	isCatchingUp := func() bool {
-		c.mu.Lock() // the flag is cleared in the step that then publishes the View for requests
-		defer c.mu.Unlock()
+		c.core.Mutex.Lock() // the flag is cleared in the step that then publishes the View for requests
+		defer c.core.Mutex.Unlock()
 		return c.replica.IsCatchingUp()
 	}
 	for end := time.Now().Add(testnode.HangTimeout); isCatchingUp(); {
@@ -400,7 +400,7 @@ func TestLateOrExcessRequestsAreNotStarted(t *testing.T) {
 
 	busy := newMember(t, nil, Options{Placement: fixture.Placement(3, 3, 0)})
 	for range workQueue/2 + 1 { // the node is not running, so the queue is not drained
-		busy.enqueue(&replica.Work{})
+		busy.workers.enqueue(&replica.Work{})
 	}
 	if busy.Starts(req) {
 		t.Error("the node starts requests although its work queue is long")

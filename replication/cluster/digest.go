@@ -23,7 +23,7 @@ func (c *Cluster) serveDigest(ctx context.Context, msg, dst []byte) []byte {
 		c.node.Counters.Malformed.Add(1)
 		return wire.AppendError(dst, err)
 	}
-	if err := c.checkServing(); err != nil {
+	if err := c.admission.checkServing(); err != nil {
 		c.node.Counters.Refused.Add(1)
 		return wire.AppendError(dst, err)
 	}
@@ -97,7 +97,7 @@ func (c *Cluster) readForDigest(ctx context.Context, part ring.Partition,
 		return o, err
 	}
 
-	m := &c.workMemory
+	m := &c.workers.memory
 	weight := m.weigh(large.Bytes)
 	if err := m.large.Acquire(ctx, weight); err != nil {
 		return o, err

@@ -39,11 +39,11 @@ func (l *localCluster) count(t *testing.T, most int, prefixes ...byte) (n int) {
 // expire sets the grace periods after which the nodes purge expired values and their tombstones.
 func (l *localCluster) expire(grace, collect time.Duration) {
 	for _, c := range l.nodes {
-		c.mu.Lock()
+		c.core.Mutex.Lock()
 		c.core.Env.Config.ClockGrace = grace
 		c.core.Env.Config.CollectGrace, c.core.Env.Config.CollectInterval = collect, 100*time.Millisecond
 		*repair.Inspect(c.core.Repair).NextGC = 0
-		c.mu.Unlock()
+		c.core.Mutex.Unlock()
 	}
 }
 

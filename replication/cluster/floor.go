@@ -20,17 +20,20 @@ import (
 // records with a prefix count as absent. Each replica deletes those records later, in a sweep.
 // Package floor has the rules.
 
+// leaders is a client of its own member, which sends these requests. It implements node.Leaders.
+type leaders struct{ c *Cluster }
+
 // remove executes an eviction or a flush in one partition. A write to a full cache waits for an
 // eviction (see awaitEviction), but this request never does. It is addressed to the key of the
 // partition's commit record, which routes it to the leader of that partition.
-func (c *Cluster) remove(ctx context.Context, part ring.Partition,
+func (l leaders) remove(ctx context.Context, part ring.Partition,
 	r floor.Removal) (floor.Count, error) {
-	if err := errors.Join(ctx.Err(), c.checkServing()); err != nil {
+	if err := errors.Join(ctx.Err(), l.c.admission.checkServing()); err != nil {
 		return floor.Count{}, err
 	}
 
 	response := make(chan []byte, 1)
-	c.Start([][]byte{r.Request(cas.CommitKey(part)).Encode()},
+	l.c.Start([][]byte{r.Request(cas.CommitKey(part)).Encode()},
 		[]time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
 		[]func([]byte){func(b []byte) { response <- b }})
 
@@ -40,9 +43,6 @@ func (c *Cluster) remove(ctx context.Context, part ring.Partition,
 	}
 	return floor.DecodeCount(body)
 }
-
-// leaders implements Leaders.
-type leaders struct{ c *Cluster }
 
 // Partitions lists first the partitions that this node usually leads, as their first owner.
 func (l leaders) Partitions() []ring.Partition {
@@ -73,7 +73,7 @@ func (l leaders) Round(part ring.Partition) uint64 { return l.c.replica.Promised
 func (l leaders) RaiseFloor(ctx context.Context, bucket string, part ring.Partition,
 	upTo cas.At, idle time.Duration) (keys, bytes int64, err error) {
 	f := floor.Floor{Scope: floor.Scope{Prefix: bucket + "/"}, At: uint64(upTo)}
-	evicted, err := l.c.remove(ctx, part, floor.Removal{Floor: f, Idle: idle})
+	evicted, err := l.remove(ctx, part, floor.Removal{Floor: f, Idle: idle})
 	return evicted.Keys, evicted.Bytes, err
 }
 
@@ -86,7 +86,7 @@ func (l leaders) AwaitSweeps(ctx context.Context) error {
 	const poll = 2 * time.Millisecond
 	for part := range ring.Partition(ring.Partitions) {
 		for replica.NeedsSweep(l.c.replica, part) {
-			if err := errors.Join(ctx.Err(), l.c.checkServing()); err != nil {
+			if err := errors.Join(ctx.Err(), l.c.admission.checkServing()); err != nil {
 				return err
 			}
 			time.Sleep(poll)
@@ -120,7 +120,7 @@ func (c *Cluster) FlushKeys(ctx context.Context, prefix, except []byte) error {
 			// The workers share the counter of the next partition. A failure moves it to the end,
 			// which stops all of them.
 			for part := next.Add(1) - 1; part < ring.Partitions; part = next.Add(1) - 1 {
-				failures[i] = c.flushPartition(ctx, ring.Partition(part), scope)
+				failures[i] = leaders{c}.flushPartition(ctx, ring.Partition(part), scope)
 				if failures[i] != nil {
 					next.Store(ring.Partitions)
 				}
@@ -136,10 +136,10 @@ func (c *Cluster) FlushKeys(ctx context.Context, prefix, except []byte) error {
 	return worst
 }
 
-func (c *Cluster) flushPartition(ctx context.Context, part ring.Partition,
+func (l leaders) flushPartition(ctx context.Context, part ring.Partition,
 	scope floor.Scope) (worst error) {
 	for range flushAttempts {
-		_, err := c.remove(ctx, part, floor.Removal{Floor: floor.Floor{Scope: scope}})
+		_, err := l.remove(ctx, part, floor.Removal{Floor: floor.Floor{Scope: scope}})
 		if err == nil {
 			return nil
 		}

@@ -8,14 +8,30 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/wire"
 )
 
-// An invocation is an opaque payload, such as a Redis script, that is sent to the leader of a key's
-// partition. The leader passes it to a handler that the embedding program has registered, and
-// returns the handler's result.
+// invocations sends and executes invocations. An invocation is an opaque payload, such as a Redis
+// script, that the core routes to the leader of a key's partition. The leader passes it to a
+// handler that the embedding program has registered, on a goroutine of its own, and returns the
+// handler's result. A handler sends requests to its own node, which recognizes them by their
+// context and exempts them from the limits that the invocation has passed already.
+type invocations struct {
+	core      *core.Core
+	loop      *eventLoop
+	calls     *clientCalls
+	admission *admission
+	clock     *clock
+	ctx       context.Context // of the handlers; canceled when the node stops
+
+	handler atomic.Pointer[InvokeHandler]
+	callers atomic.Int64 // calls of Invoke on this node
+	count   atomic.Int64 // handlers that are running
+	bytes   atomic.Int64 // of their payloads
+}
 
 // InvokeHandler executes the payload of [Cluster.Invoke] at the partition leader, on a goroutine of
 // its own. It should return by the deadline, with a result of at most wire.MaxInvokeBytes. It may
@@ -32,22 +48,8 @@ const (
 	maxInvocationBytes = 256 << 20
 )
 
-// invocations is the state of the callers of Invoke and of the handler's goroutines.
-type invocations struct {
-	handler atomic.Pointer[InvokeHandler]
-	callers atomic.Int64    // calls of Invoke on this node
-	count   atomic.Int64    // handlers that are running
-	bytes   atomic.Int64    // of their payloads
-	ctx     context.Context // of the handlers; canceled when the node stops
-	stop    context.CancelFunc
-}
-
 // invocationKey marks the context of an InvokeHandler.
 type invocationKey struct{}
-
-func (v *invocations) init() {
-	v.ctx, v.stop = context.WithCancel(context.WithValue(context.Background(), invocationKey{}, v))
-}
 
 // isHandler reports whether ctx is that of this node's InvokeHandler.
 func (v *invocations) isHandler(ctx context.Context) bool { return ctx.Value(invocationKey{}) == v }
@@ -59,9 +61,9 @@ const (
 )
 
 // HandleInvocations sets the handler of this node, and returns the context of its calls.
-func (c *Cluster) HandleInvocations(h InvokeHandler) context.Context {
-	c.invocations.handler.Store(&h)
-	return c.invocations.ctx
+func (v *invocations) HandleInvocations(h InvokeHandler) context.Context {
+	v.handler.Store(&h)
+	return v.ctx
 }
 
 // Invoke passes a payload to the InvokeHandler of the node that leads the partition of key, and
@@ -71,21 +73,22 @@ func (c *Cluster) HandleInvocations(h InvokeHandler) context.Context {
 // If mayWrite is set, the handler is called at most once: not at all after an error, unless the
 // error matches wire.ErrInDoubt. After TrackInvocations, it may be called again if the leader
 // fails, but at most one call commits. Without mayWrite, it may be called on several nodes.
-func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool) ([]byte, error) {
-	if err := c.checkServing(); err != nil {
+func (v *invocations) Invoke(ctx context.Context, key, payload []byte,
+	mayWrite bool) ([]byte, error) {
+	if err := v.admission.checkServing(); err != nil {
 		return nil, err
 	}
 
 	// Handlers send requests to their own node. They could make no progress if the invocations that
 	// wait for them took all of its requests in flight.
-	defer c.invocations.callers.Add(-1)
-	if c.invocations.callers.Add(1) > int64(c.core.Env.Config.MaxPending+1)/2 {
+	defer v.callers.Add(-1)
+	if v.callers.Add(1) > int64(v.core.Env.Config.MaxPending+1)/2 {
 		return nil, wire.ErrOverloaded
 	}
 
 	// In an invocation, OnlyPlan means that the payload only reads.
 	op := wire.Op{Kind: wire.KindInvoke, Key: key, Value: payload, OnlyPlan: !mayWrite}
-	body, err := wire.DecodeResponse(c.callCore(ctx, op.AppendTo(nil)))
+	body, err := wire.DecodeResponse(v.calls.call(ctx, op.AppendTo(nil)))
 	_, isMalformed := errors.AsType[*wire.MessageError](err)
 	switch {
 	case isMalformed && mayWrite:
@@ -106,15 +109,14 @@ func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool
 // back to the core. An invocation with an attempt is one whose sender may inquire about the
 // outcome; see invoke_tracked.go. A node that does not track invocations could not tell the
 // outcome, and responds as if it had no handler.
-func (c *Cluster) invoke(s *stepBatch, e *env.Effect) {
+func (v *invocations) invoke(s *stepBatch, e *env.Effect) {
 	op, _ := wire.DecodeOp(e.Message) // the core has decoded it before
-	v := &c.invocations
 	token := e.Token
 	payload := op.Value
 	handler := v.handler.Load()
 	size := int64(len(payload))
-	if handler == nil || (op.Attempt != nil && !c.core.Env.TracksInvocations()) {
-		c.invoked(s, token, []byte{byte(wire.StatusOK), invokeNoHandler})
+	if handler == nil || (op.Attempt != nil && !v.core.Env.TracksInvocations()) {
+		v.invoked(s, token, []byte{byte(wire.StatusOK), invokeNoHandler})
 		return
 	}
 
@@ -122,11 +124,11 @@ func (c *Cluster) invoke(s *stepBatch, e *env.Effect) {
 	if count, bytes := v.count.Add(1), v.bytes.Add(size); count > maxInvocations ||
 		bytes > maxInvocationBytes {
 		release()
-		c.invoked(s, token, wire.AppendError(nil, wire.ErrOverloaded))
+		v.invoked(s, token, wire.AppendError(nil, wire.ErrOverloaded))
 		return
 	}
 
-	deadline := c.born.Add(e.Deadline)
+	deadline := v.clock.born.Add(e.Deadline)
 	go func() {
 		ctx, tracked := withAttempt(v.ctx, op.Key, op.Attempt)
 		response := appendInvoked(nil, (*handler)(ctx, deadline, payload))
@@ -136,9 +138,9 @@ func (c *Cluster) invoke(s *stepBatch, e *env.Effect) {
 		if tracked != nil && tracked.isVoid.Load() {
 			response = nil
 		}
-		s := c.newStepBatch()
-		c.invoked(s, token, response)
-		c.drive(s)
+		s := v.loop.newStepBatch()
+		v.invoked(s, token, response)
+		v.loop.drive(s)
 	}()
 }
 
@@ -149,9 +151,9 @@ func appendInvoked(dst, result []byte) []byte {
 }
 
 // invoked queues the response to an invocation for its shard.
-func (c *Cluster) invoked(s *stepBatch, token uint64, response []byte) {
+func (v *invocations) invoked(s *stepBatch, token uint64, response []byte) {
 	number := env.ShardOfID(token)
 	s.Post(number, func() {
-		linear.Invoked(c.core.Shards[number].Env, token, response)
+		linear.Invoked(v.core.Shards[number].Env, token, response)
 	})
 }

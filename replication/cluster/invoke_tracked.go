@@ -34,13 +34,13 @@ import (
 //  1. withAttempt puts it into the context of the handler.
 //  2. The handler calls WithInvocationResult, which adds it and the handler's response to the
 //     context of the transaction. One transaction may commit several invocations.
-//  3. Cluster.transact sends the transaction with an attempt of its own, which carries the IDs and
-//     responses of those invocations into the note.
+//  3. invocations.transact sends the transaction with an attempt of its own, which carries the
+//     IDs and responses of those invocations into the note.
 
 // TrackInvocations lets Invoke determine the outcome of a write after its leader has failed, and
 // repeat the invocation if it was not applied. The InvokeHandler must then make all changes of an
 // invocation in one transaction, whose context comes from [WithInvocationResult].
-func (c *Cluster) TrackInvocations() { c.core.Env.TrackInvocations() }
+func (v *invocations) TrackInvocations() { v.core.Env.TrackInvocations() }
 
 // trackedInvocation is an invocation that has come with an attempt.
 type trackedInvocation struct {
@@ -129,19 +129,19 @@ func (r *invocationResult) commitAttempt(key []byte) (a attempt.Attempt, ok bool
 }
 
 // transact serves a transaction, which may commit the changes of invocations.
-func (c *Cluster) transact(ctx context.Context, req []byte) []byte {
+func (v *invocations) transact(ctx context.Context, req []byte) []byte {
 	results, _ := ctx.Value(resultsKey{}).(*invocationResult)
 	if results == nil {
-		return c.callCore(ctx, req)
+		return v.calls.call(ctx, req)
 	}
 
 	op, err := wire.DecodeOp(req)
 	if err != nil || !op.Changes() {
-		return c.callCore(ctx, req)
+		return v.calls.call(ctx, req)
 	}
 
 	if a, ok := results.commitAttempt(op.Key); ok {
-		_, response, _ := attempt.Unwrap(c.callCore(ctx, a.AppendTo(slices.Clip(req))))
+		_, response, _ := attempt.Unwrap(v.calls.call(ctx, a.AppendTo(slices.Clip(req))))
 		if len(response) > 0 {
 			return response
 		}

@@ -2,17 +2,22 @@ package cluster
 
 import (
 	"cmp"
+	"context"
+	"sync"
+	"sync/atomic"
 
 	"kvd/lsm/procs"
 	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
 	"kvd/replication/stats"
 )
 
-// This file runs the core, the node's state machine, which does no I/O: it receives events, and
-// returns effects for this file to perform. The core is divided into shards, which package core
-// describes. An input passes through these stages:
+// eventLoop runs the core, the node's state machine, which does no I/O: it receives events, and
+// returns effects. The loop has no goroutine of its own. The goroutine that has an input runs it,
+// and several do so at once, because each shard of the core has its own lock (see package core).
+// An input passes through these stages:
 //
 //  1. The goroutine that has received it adds it to a stepBatch, and calls drive.
 //  2. react runs the shards that have inputs, and collects their effects.
@@ -22,6 +27,30 @@ import (
 //     a new batch with the result.
 //  5. When no inputs are left, the Work that must become durable goes to a syncer. After the sync,
 //     that reports the Work to the core a second time.
+type eventLoop struct {
+	core    *core.Core
+	replica *replica.Replica
+	clock   *clock
+	ticker  *ticker
+	control controlQueue // events for controlLoop, which changes the topology
+
+	// These perform the effects.
+	calls       *clientCalls
+	outbox      *outbox
+	workers     *storageWorkers
+	invocations *invocations
+	membership  *membership
+	checkpoints *checkpointInbox
+
+	running context.Context    // canceled when stopped is set
+	cancel  context.CancelFunc // of running
+
+	stepBatches     sync.Pool    // of *stepBatch
+	statelessCounts lockedCounts // counters of the stepBatches
+	processors      atomic.Int32 // for tests; 0 means as many as the process uses
+	busy            atomic.Int32 // goroutines that are running shards
+	stopped         atomic.Bool  // events are dropped
+}
 
 // stepBatch holds the events, effects and responses of one call of drive. It is pooled with its
 // buffers.
@@ -35,85 +64,122 @@ type stepBatch struct {
 	uncached []*replica.Work // has missed the block cache; used only within execute
 }
 
-func (c *Cluster) newStepBatch() *stepBatch {
-	s, _ := c.stepBatches.Get().(*stepBatch)
+func (l *eventLoop) newStepBatch() *stepBatch {
+	s, _ := l.stepBatches.Get().(*stepBatch)
 	if s == nil {
 		s = new(stepBatch)
-		s.Batch = c.core.NewBatch(&s.counts)
+		s.Batch = l.core.NewBatch(&s.counts)
 		s.Out.Recycles = true
 	}
 	return s
 }
 
-func (c *Cluster) release(s *stepBatch) {
+func (l *eventLoop) release(s *stepBatch) {
 	clear(s.unsynced)
 	s.unsynced = s.unsynced[:0]
-	c.stepBatches.Put(s)
+	l.stepBatches.Put(s)
 }
 
 // step passes events to the core and performs the resulting effects.
-func (c *Cluster) step(events ...env.Event) {
-	s := c.newStepBatch()
-	now := c.instant()
+func (l *eventLoop) step(events ...env.Event) {
+	s := l.newStepBatch()
+	now := l.clock.instant()
 	for i := range events {
 		s.Add(now, &events[i])
 	}
-	c.drive(s)
+	l.drive(s)
+}
+
+// stepMessages collects the messages of a peer in a batch, sorted by shard, and runs the shards.
+func (l *eventLoop) stepMessages(from string, msgs [][]byte) {
+	s := l.newStepBatch()
+	for _, msg := range msgs {
+		// A vote, which is a message of the consensus on the topology, is slow to process. It goes
+		// to controlLoop, so that it does not delay this peer's requests. But if the batch already
+		// has input for the control shard, such as a topology, the vote must not overtake that
+		// input, and joins the batch instead.
+		followsControl := s.Pending()&(1<<env.Control) != 0
+		if !followsControl && l.control.tryAddVote(ring.NodeID(from), msg) {
+			continue
+		}
+		// The control shard runs first, so a topology would overtake the earlier messages of the
+		// batch, and they would be rejected for their epoch. Before a topology is added, the shards
+		// therefore run until the batch is empty.
+		for len(msg) > 0 && env.Kind(msg[0]) == env.MsgTopology && s.Pending() != 0 {
+			l.round(s, allShards)
+		}
+		s.AddMessage(ring.NodeID(from), msg)
+	}
+	l.drive(s)
+}
+
+// runInControl runs task in the control shard, which handles the topology, and performs the
+// resulting effects.
+func (l *eventLoop) runInControl(task func()) {
+	s := l.newStepBatch()
+	s.Post(env.Control, task)
+	l.drive(s)
+}
+
+// stop makes the loop drop all further events.
+func (l *eventLoop) stop() {
+	l.stopped.Store(true)
+	l.cancel()
 }
 
 // drive runs the shards that have inputs in s, and performs the effects outside their locks. Work
 // that completes inline becomes a further input. Requests that arrived in one packet stay batched
 // through their writes, peer messages, acknowledgments and responses, whichever shards they belong
 // to, because packets and system calls dominate their cost.
-func (c *Cluster) drive(s *stepBatch) {
-	busy := int(c.busy.Add(1))
-	processors := cmp.Or(int(c.processors.Load()), procs.Now())
+func (l *eventLoop) drive(s *stepBatch) {
+	busy := int(l.busy.Add(1))
+	processors := cmp.Or(int(l.processors.Load()), procs.Now())
 	if n := parallelism(s.Size(), processors, busy); n > 1 {
 		// The control shard, which handles the topology, must run before the batch is divided.
 		for s.Pending()&(1<<env.Control) != 0 {
-			c.round(s, 1<<env.Control)
+			l.round(s, 1<<env.Control)
 		}
-		c.runInParallel(s, n)
+		l.runInParallel(s, n)
 	}
 
 	for s.Pending() != 0 {
-		c.round(s, allShards)
+		l.round(s, allShards)
 	}
 
 	// A Confirm asks a peer whether this node still leads a partition, for a linearizable read.
 	// Reads queue theirs in different rounds, so all are sent at the end, in one message per peer.
 	if len(s.Out.Confirms) > 0 {
-		s.SendConfirms(c.instant())
-		c.respondAndSend(s)
+		s.SendConfirms(l.clock.instant())
+		l.respondAndSend(s)
 		s.Out.Reset()
 	}
 
-	c.busy.Add(-1)
+	l.busy.Add(-1)
 	// Sync last: the core has seen all writes, and the peers work on theirs in parallel.
-	c.syncAll(s.unsynced)
-	c.release(s)
+	l.workers.syncAll(s.unsynced)
+	l.release(s)
 }
 
 // allShards is a set of shards, with one bit for each.
 const allShards = 1<<env.Shards - 1
 
 // round runs one step of the given shards, and performs the effects.
-func (c *Cluster) round(s *stepBatch, shards uint32) {
-	c.react(s, shards)
-	c.respondAndSend(s)
-	c.execute(s, s.Out.Effects)
+func (l *eventLoop) round(s *stepBatch, shards uint32) {
+	l.react(s, shards)
+	l.respondAndSend(s)
+	l.execute(s, s.Out.Effects)
 	s.Out.Reset()
 }
 
 // react runs one step of each of the given shards that has inputs.
-func (c *Cluster) react(s *stepBatch, shards uint32) {
+func (l *eventLoop) react(s *stepBatch, shards uint32) {
 	// After Run has returned, writes would not be synced, and would invalidate the stored Merkle
 	// trees.
-	if c.stopped.Load() {
+	if l.stopped.Load() {
 		s.Discard()
 		return
 	}
-	now := c.instant()
+	now := l.clock.instant()
 	wakeAt := env.Never
 	hasStateless := s.Pending()&shards&(1<<env.Stateless) != 0
 	for s.Pending()&shards != 0 {
@@ -121,59 +187,57 @@ func (c *Cluster) react(s *stepBatch, shards uint32) {
 	}
 	s.TakeTasks()
 	if hasStateless && s.counts != (stats.Counts{}) {
-		c.statelessCounts.take(&s.counts)
+		l.statelessCounts.take(&s.counts)
 	}
-	c.tickBy(wakeAt)
+	l.ticker.tickBy(wakeAt)
 }
 
 // respondAndSend performs the effects of s that concern clients and the transport.
-func (c *Cluster) respondAndSend(s *stepBatch) {
+func (l *eventLoop) respondAndSend(s *stepBatch) {
 	for i := range s.Out.Effects {
 		if e := &s.Out.Effects[i]; e.Kind == env.EffectRespond {
-			if call, ok := c.calls.take(e.Token); ok {
+			if call, ok := l.calls.table.take(e.Token); ok {
 				s.answered = append(s.answered, answeredCall{call, e.Response})
 			}
-			e.Response = nil // so that deliverResponses drops the last reference
+			e.Response = nil // so that clientCalls.deliver drops the last reference
 		}
 	}
 
-	c.deliverResponses(s.answered)
+	l.calls.deliver(s.answered)
 	clear(s.answered)
 	s.answered = s.answered[:0]
 	for i := range s.Out.Effects {
 		switch e := &s.Out.Effects[i]; e.Kind {
 		case env.EffectMembers:
-			c.followMembers()
+			l.membership.followMembers()
 		case env.EffectSend:
-			if !c.options.Send(e.To, uint8(e.Class), e.Message) {
-				c.sendRefused(e)
-			}
+			l.outbox.send(e)
 		}
 	}
 }
 
 // execute performs the effects that respondAndSend leaves. It hands Work that would block to the
 // workers.
-func (c *Cluster) execute(s *stepBatch, effects []env.Effect) {
+func (l *eventLoop) execute(s *stepBatch, effects []env.Effect) {
 	for i := range effects {
 		switch e := &effects[i]; e.Kind {
 		case env.EffectInvoke:
-			c.invoke(s, e)
+			l.invocations.invoke(s, e)
 		case env.EffectCheckpoint:
-			c.handleCheckpoint(e)
+			l.checkpoints.handle(e)
 		case env.EffectWork:
-			if sync, done := c.replica.TryDo(e.Work); done {
-				c.executed(s, e.Work, sync)
+			if sync, done := l.replica.TryDo(e.Work); done {
+				l.workers.executed(s, e.Work, sync)
 			} else if staysInBatch(e.Work) { // for the readers; see workers_uncached.go
 				s.uncached = append(s.uncached, e.Work)
 			} else {
-				c.enqueue(e.Work)
+				l.workers.enqueue(e.Work)
 			}
 		}
 	}
 
 	if len(s.uncached) > 0 {
-		c.enqueueUncached(s.uncached)
+		l.workers.enqueueUncached(s.uncached)
 		clear(s.uncached)
 		s.uncached = s.uncached[:0]
 	}

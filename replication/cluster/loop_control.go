@@ -33,11 +33,12 @@ func (q controlQueue) tryAddVote(from ring.NodeID, msg []byte) bool {
 		q.tryAdd(env.Event{Kind: env.EventMessage, From: from, Message: bytes.Clone(msg)})
 }
 
-func (c *Cluster) controlLoop(ctx context.Context) {
+// controlLoop processes the queued events until ctx is done.
+func (l *eventLoop) controlLoop(ctx context.Context) {
 	for {
 		select {
-		case e := <-c.control:
-			c.step(e)
+		case e := <-l.control:
+			l.step(e)
 		case <-ctx.Done():
 			return
 		}

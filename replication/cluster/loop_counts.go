@@ -9,9 +9,9 @@ import (
 
 // Counts returns the counters of the core and its replica.
 func (c *Cluster) Counts() stats.Counts {
-	c.statelessCounts.mu.Lock()
-	n := c.statelessCounts.sum
-	c.statelessCounts.mu.Unlock()
+	c.loop.statelessCounts.mu.Lock()
+	n := c.loop.statelessCounts.sum
+	c.loop.statelessCounts.mu.Unlock()
 	for _, s := range c.core.Shards {
 		s.Mutex.Lock()
 		stats.AddCounts(&n, s.Env.Counts)

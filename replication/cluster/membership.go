@@ -2,13 +2,34 @@ package cluster
 
 import (
 	"errors"
+	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"kvd/replication/internal/core"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
+
+// membership follows the topology for the program around the member. After each change it gives
+// the transport the new member list, and signals Gone if this node must stop. A removed member
+// stays on that list for removalPause. Its queries take the lock of the core's control shard.
+type membership struct {
+	self     ring.NodeID
+	core     *core.Core
+	replica  *replica.Replica
+	log      *slog.Logger
+	onChange func([]ring.Member) // Options.Members; may be nil
+
+	gone        chan error    // see Gone
+	loggedLevel atomic.Uint64 // the feature level; see logLevelRise
+
+	mu        sync.Mutex
+	published []ring.Member // the list that the transport was last given
+}
 
 // ErrReplaced stops a node whose disk has been replaced by another one. The old disk may hold data
 // that has since been deleted, so the node can rejoin only with an empty data directory.
@@ -24,54 +45,47 @@ var ErrGivenUp = errors.New("this node was declared dead and its replicas were r
 // removal.
 const removalPause = 2 * time.Second
 
-// publishedMembers is the member list that the transport was last given. It includes a removed
-// member until removalPause has passed.
-type publishedMembers struct {
-	mu      sync.Mutex
-	members []ring.Member
-}
-
 // Gone returns a channel that receives one value when the node is no longer a member and must stop.
 // The value is nil if the node was decommissioned and holds no data, and otherwise the reason.
-func (c *Cluster) Gone() <-chan error { return c.gone }
+func (ms *membership) Gone() <-chan error { return ms.gone }
 
 // followMembers passes the current members to the transport, and signals Gone if this node must
 // stop.
-func (c *Cluster) followMembers() {
-	c.logLevelRise()
-	switch m, isMember := c.placement().Member(c.options.Self); {
-	case !isMember && !c.isDeclaredDead():
-		c.signalGone(nil)
+func (ms *membership) followMembers() {
+	ms.logLevelRise()
+	switch m, isMember := ms.replica.Placement().Member(ms.self); {
+	case !isMember && !ms.isDeclaredDead():
+		ms.signalGone(nil)
 	case !isMember, m.State == ring.Lost:
-		c.signalGone(ErrGivenUp)
-	case c.isReplaced():
-		c.signalGone(ErrReplaced)
+		ms.signalGone(ErrGivenUp)
+	case ms.isReplaced():
+		ms.signalGone(ErrReplaced)
 	}
 
-	c.published.mu.Lock()
-	defer c.published.mu.Unlock()
+	ms.mu.Lock()
+	defer ms.mu.Unlock()
 
-	present := c.Members()
-	gone := notAmong(c.published.members, present)
+	present := ms.Members()
+	gone := notAmong(ms.published, present)
 	if len(gone) > 0 {
 		time.AfterFunc(removalPause, func() {
-			c.published.mu.Lock()
-			defer c.published.mu.Unlock()
-			gone = notAmong(gone, c.Members()) // the members may have changed again
-			c.publish(notAmong(c.published.members, gone))
+			ms.mu.Lock()
+			defer ms.mu.Unlock()
+			gone = notAmong(gone, ms.Members()) // the members may have changed again
+			ms.publish(notAmong(ms.published, gone))
 		})
 	}
-	c.publish(append(present, gone...))
+	ms.publish(append(present, gone...))
 }
 
 // logLevelRise tells the operator when the feature level has risen.
-func (c *Cluster) logLevelRise() {
-	c.mu.Lock()
-	level := c.core.Env.Level()
-	before := c.loggedLevel.Swap(level)
-	c.mu.Unlock()
+func (ms *membership) logLevelRise() {
+	ms.core.Mutex.Lock()
+	level := ms.core.Env.Level()
+	before := ms.loggedLevel.Swap(level)
+	ms.core.Mutex.Unlock()
 	if level > before {
-		c.options.Logger.Info("the feature level was raised; versions without it can no longer "+
+		ms.log.Info("the feature level was raised; versions without it can no longer "+
 			"be members", "from", before, "to", level)
 	}
 }
@@ -83,78 +97,77 @@ func notAmong(members, others []ring.Member) []ring.Member {
 	})
 }
 
-func (c *Cluster) isDeclaredDead() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.core.Topology.Manager.DeclaredDead
+func (ms *membership) isDeclaredDead() bool {
+	ms.core.Mutex.Lock()
+	defer ms.core.Mutex.Unlock()
+	return ms.core.Topology.Manager.DeclaredDead
 }
 
-func (c *Cluster) isReplaced() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.core.Topology.Reports.IsDiskReplaced()
+func (ms *membership) isReplaced() bool {
+	ms.core.Mutex.Lock()
+	defer ms.core.Mutex.Unlock()
+	return ms.core.Topology.Reports.IsDiskReplaced()
 }
 
 // Line returns the topology generation, [ring.Topology.Generation]. It is 0 until the first forced
 // recovery and increases with each one. A node with a lower generation was excluded by a recovery.
-func (c *Cluster) Line() uint64 {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.core.Env.Generation()
+func (ms *membership) Line() uint64 {
+	ms.core.Mutex.Lock()
+	defer ms.core.Mutex.Unlock()
+	return ms.core.Env.Generation()
 }
 
 // RefusedBy returns the members that are known to reject this node.
-func (c *Cluster) RefusedBy() []ring.Member {
-	c.mu.Lock()
-	by := c.core.Env.RejectedBy()
-	c.mu.Unlock()
-	return slices.DeleteFunc(c.Members(), func(m ring.Member) bool {
+func (ms *membership) RefusedBy() []ring.Member {
+	ms.core.Mutex.Lock()
+	by := ms.core.Env.RejectedBy()
+	ms.core.Mutex.Unlock()
+	return slices.DeleteFunc(ms.Members(), func(m ring.Member) bool {
 		return !slices.Contains(by, m.ID)
 	})
 }
 
 // Members returns the members that have not been declared dead, including this node.
-func (c *Cluster) Members() []ring.Member {
-	return slices.DeleteFunc(slices.Clone(c.placement().Members), func(m ring.Member) bool {
-		return m.State == ring.Lost
-	})
+func (ms *membership) Members() []ring.Member {
+	members := slices.Clone(ms.replica.Placement().Members)
+	return slices.DeleteFunc(members, func(m ring.Member) bool { return m.State == ring.Lost })
 }
 
 // Buckets returns the bucket rules in the format of Options.Buckets. To follow their
 // changes, call it again whenever the callback Options.Members has run.
-func (c *Cluster) Buckets() string {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.core.Env.Topology.Buckets
+func (ms *membership) Buckets() string {
+	ms.core.Mutex.Lock()
+	defer ms.core.Mutex.Unlock()
+	return ms.core.Env.Topology.Buckets
 }
 
-// publish passes a member list to the transport. The caller holds published.mu.
-func (c *Cluster) publish(members []ring.Member) {
-	c.published.members = members
-	if c.options.Members != nil {
-		c.options.Members(members)
+// publish passes a member list to the transport. The caller holds mu.
+func (ms *membership) publish(members []ring.Member) {
+	ms.published = members
+	if ms.onChange != nil {
+		ms.onChange(members)
 	}
 }
 
 // signalGone signals Gone with the given reason. Only one reason is kept until it is received.
-func (c *Cluster) signalGone(why error) {
+func (ms *membership) signalGone(why error) {
 	select {
-	case c.gone <- why:
+	case ms.gone <- why:
 	default: // already signaled
 	}
 }
 
 // Settings returns the cluster-wide settings as this node knows them. The caller must not modify
 // them.
-func (c *Cluster) Settings() ring.Settings {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.core.Topology.Manager.Settings()
+func (ms *membership) Settings() ring.Settings {
+	ms.core.Mutex.Lock()
+	defer ms.core.Mutex.Unlock()
+	return ms.core.Topology.Manager.Settings()
 }
 
 // Ring describes the cluster as this node sees it.
-func (c *Cluster) Ring() wire.Ring {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.core.Ring()
+func (ms *membership) Ring() wire.Ring {
+	ms.core.Mutex.Lock()
+	defer ms.core.Mutex.Unlock()
+	return ms.core.Ring()
 }

@@ -40,7 +40,7 @@ func TestRemovedMemberIsNotifiedBeforeDisconnect(t *testing.T) {
 		}
 		leave := func(n int) {
 			c.replica.SetPlacement(fixture.Placement(n, 2, 0))
-			c.followMembers()
+			c.membership.followMembers()
 		}
 		leave(3)
 		time.Sleep(removalPause * 3 / 4)
@@ -64,7 +64,7 @@ func TestNodeDeclaredDeadDoesNotExitAsDecommissioned(t *testing.T) {
 		c.core.Env.Place = fixture.Placement(3, 3, 0)
 		c.replica.SetPlacement(c.core.Env.Place)
 		c.core.Topology.Manager.FollowPlacement(&before)
-		c.followMembers()
+		c.membership.followMembers()
 		if got := <-c.Gone(); !errors.Is(got, want) {
 			t.Errorf("%v: %v, want %v", state, got, want)
 		}

@@ -63,7 +63,7 @@ func newSlowReplica(t *testing.T, valueBytes int) *slowReplica {
 		t.Fatal(err)
 	}
 	synctest.Wait()
-	r := &slowReplica{Cluster: l.nodes[0], memory: l.nodes[0].workMemory.memory, peer: l.nodes[1].options.Self,
+	r := &slowReplica{Cluster: l.nodes[0], memory: l.nodes[0].workers.memory.memory, peer: l.nodes[1].options.Self,
 		resume: sync.OnceFunc(func() { close(resumed) })}
 	t.Cleanup(r.resume)
 	isSlow.Store(true)
@@ -82,9 +82,9 @@ func paxosWork(from ring.NodeID, m cas.Message) *replica.Work {
 // submit executes w as far as that is possible without a sync.
 func (r *slowReplica) submit(w *replica.Work) {
 	r.submitted = append(r.submitted, weak.Make(w))
-	s, shard := r.newStepBatch(), env.ShardOf(slowPart)
+	s, shard := r.loop.newStepBatch(), env.ShardOf(slowPart)
 	s.Post(shard, func() { r.core.Shards[shard].Env.Do(w) })
-	r.drive(s)
+	r.loop.drive(s)
 	synctest.Wait()
 }
 
@@ -172,7 +172,7 @@ func TestRequestsOfANodeToItselfAreReserved(t *testing.T) {
 				o.Buckets, o.Node.Memory = "atomic=linearizable", budget.NewMemory(testnode.BudgetBytes)
 			})
 		l.awaitBootstrap()
-		c, memory := l.nodes[0], l.nodes[0].workMemory.memory
+		c, memory := l.nodes[0], l.nodes[0].workers.memory.memory
 		var txn wire.Txn
 		for i := range 500 {
 			txn.Writes = append(txn.Writes, wire.TxnWrite{Key: fmt.Appendf(nil, "atomic/{tag}%d", i)})

@@ -303,7 +303,7 @@ func TestCorruptionRebuildsMerkleTrees(t *testing.T) {
 		time.Sleep(time.Millisecond)
 	}
 	n.build()
-	n.recordTreeValidity()
+	n.trees.record()
 	n.close()
 	n.open(treesRebuilt)
 }

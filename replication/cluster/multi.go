@@ -12,13 +12,13 @@ import (
 
 // serveMulti serves a multi-key request on a cluster member.
 func (c *Cluster) serveMulti(ctx context.Context, msg, dst []byte) []byte {
-	if err := c.checkServing(); err != nil {
+	if err := c.admission.checkServing(); err != nil {
 		c.node.Counters.Refused.Add(1)
 		return wire.AppendError(dst, err)
 	}
 	deadline := wire.DeadlineOf(ctx, wire.DefaultTimeout)
 	execute := func(ctx context.Context, reqs, resps [][]byte, space *node.ResponseSpace) {
-		c.awaitEviction(ctx, reqs...)
+		c.cacheDelay.awaitEviction(ctx, reqs...)
 		c.callCoreAll(deadline, reqs, resps, space)
 	}
 	return c.node.ServeMulti(ctx, msg, dst, execute, execute)

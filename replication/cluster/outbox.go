@@ -2,11 +2,26 @@ package cluster
 
 import (
 	"bytes"
+	"context"
 	"time"
 
+	"kvd/lsm/budget"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 )
+
+// outbox passes the messages of the core to the transport, which refuses a message if the queue of
+// its peer is full. A few large values fill that queue. The protocols repeat or tolerate the loss
+// of every message except a forwarded request and its response: a write must not be forwarded
+// twice, so it would time out with an unknown outcome. These two therefore wait for free space, for
+// as long as the peer is connected.
+type outbox struct {
+	transport func(to ring.NodeID, class uint8, message []byte) bool // Options.Send
+	core      *core.Core
+	waiting   *budget.Lease   // the memory of the messages that wait
+	running   context.Context // canceled when the node stops
+}
 
 const (
 	// forwardRetryPause is the time between attempts to queue a message for a peer.
@@ -15,28 +30,28 @@ const (
 	forwardRetryTime = 10 * time.Second
 )
 
-// sendRefused handles a message that the transport has not queued. A few large values fill a peer's
-// send queue. The protocols repeat or tolerate the loss of every message except a forwarded request
-// and its response: a write must not be forwarded twice, so it would time out with an unknown
-// outcome. These two therefore wait for room, for as long as the peer is connected.
-func (c *Cluster) sendRefused(e *env.Effect) {
+// send performs an EffectSend.
+func (o *outbox) send(e *env.Effect) {
+	if o.transport(e.To, uint8(e.Class), e.Message) {
+		return
+	}
 	if kind := env.Kind(e.Message[0]); kind != env.MsgForward && kind != env.MsgForwarded {
 		return
 	}
-	if c.workMemory.queued.TryAdd(len(e.Message)) {
-		go c.sendWhenRoom(e.To, uint8(e.Class), bytes.Clone(e.Message))
+	if o.waiting.TryAdd(len(e.Message)) {
+		go o.retry(e.To, uint8(e.Class), bytes.Clone(e.Message))
 	}
 }
 
-func (c *Cluster) sendWhenRoom(to ring.NodeID, class uint8, message []byte) {
-	defer c.workMemory.queued.Remove(len(message))
+func (o *outbox) retry(to ring.NodeID, class uint8, message []byte) {
+	defer o.waiting.Remove(len(message))
 	for range forwardRetryTime / forwardRetryPause {
 		select {
 		case <-time.After(forwardRetryPause):
-		case <-c.invocations.ctx.Done():
+		case <-o.running.Done():
 			return
 		}
-		if !c.core.Env.IsConnected(to) || c.options.Send(to, class, message) {
+		if !o.core.Env.IsConnected(to) || o.transport(to, class, message) {
 			return
 		}
 	}

@@ -18,7 +18,7 @@ import (
 // TryCall serves a request that needs no other node and does not block: a read with R = 1 of a key
 // that is stored here.
 func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
-	if len(req) < 2 || wire.Kind(req[0]) != wire.KindRead || c.checkServing() != nil {
+	if len(req) < 2 || wire.Kind(req[0]) != wire.KindRead || c.admission.checkServing() != nil {
 		return dst, false
 	}
 
@@ -89,11 +89,11 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		return append(dst, c.await(ctx, req)...), nil
 	}
 	if kind == wire.KindTransact {
-		return append(dst, c.transact(ctx, req)...), nil
+		return append(dst, c.invocations.transact(ctx, req)...), nil
 	}
 
 	began := time.Now()
-	resp := c.callCore(ctx, req)
+	resp := c.calls.call(ctx, req)
 	if kind == wire.KindPage && isYieldingPage(req, resp) {
 		// A long scan yields to other requests; see background.go.
 		c.node.YieldPage(ctx, began, len(resp))
@@ -104,19 +104,19 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 // Starts reports whether Start accepts req. It accepts reads and writes, unless the work queue is
 // so long that Start might block, or a write must wait for eviction. The transport then uses Call.
 func (c *Cluster) Starts(req []byte) bool {
-	if len(req) == 0 || c.checkServing() != nil || len(c.work) > workQueue/2 {
+	if len(req) == 0 || c.admission.checkServing() != nil || c.workers.isBacklogged() {
 		return false
 	}
 	switch wire.Kind(req[0]) {
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact:
-		return !c.mustAwaitEviction(req)
+		return !c.cacheDelay.mustAwaitEviction(req)
 	}
 	return false
 }
 
 // Start passes requests to the core. Each request receives a response by its deadline.
 func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
-	c.start(reqs, deadlines, answers, false) // false: the limit on requests in flight applies
+	c.calls.start(reqs, deadlines, answers, false) // false: the limit on requests in flight applies
 }
 
 // serveBasic serves a basic request, from a client that is unaware of clusters, at QUORUM. Of
@@ -193,7 +193,7 @@ func (c *Cluster) await(ctx context.Context, req []byte) []byte {
 // and serves the requests of an InvokeHandler, whose invocation is in flight already. Those two
 // and requests about the members are also served while the local disk is stalled.
 func (c *Cluster) checkServingFor(ctx context.Context, kind wire.Kind) error {
-	err := c.checkServingWithoutDisk()
+	err := c.admission.checkServingWithoutDisk()
 	switch {
 	case err == wire.ErrDraining && (kind == wire.KindRing || c.invocations.isHandler(ctx)):
 		return nil

@@ -32,16 +32,16 @@ func TestTopologyDoesNotOvertakeEarlierMessagesOfItsBatch(t *testing.T) {
 func TestDividedBatchSendsTopologyImmediately(t *testing.T) {
 	var sent []env.Kind
 	c := idleMember(t, func(kind env.Kind) { sent = append(sent, kind) })
-	s, e := c.newStepBatch(), c.core.Shards[1].Env
+	s, e := c.loop.newStepBatch(), c.core.Shards[1].Env
 	s.Post(1, func() {
 		e.Send("n2", env.ClassRequest, &env.Message{Kind: env.MsgTopology})
 		e.Send("n2", env.ClassRequest, &env.Message{Kind: env.MsgForwarded})
 	})
 	sent = nil
-	if c.runWithoutSending(s); !slices.Equal(sent, []env.Kind{env.MsgTopology}) {
+	if c.loop.runWithoutSending(s); !slices.Equal(sent, []env.Kind{env.MsgTopology}) {
 		t.Errorf("sent %v before the end of the batch", sent)
 	}
-	if c.respondAndSend(s); !slices.Equal(sent, []env.Kind{env.MsgTopology, env.MsgForwarded}) {
+	if c.loop.respondAndSend(s); !slices.Equal(sent, []env.Kind{env.MsgTopology, env.MsgForwarded}) {
 		t.Errorf("sent %v in total", sent)
 	}
 }
@@ -81,7 +81,8 @@ func TestCacheAndCheckpointMessagesOfOutsidersAreRejected(t *testing.T) {
 	}
 	receive("n9", c.core.Env.Mark)
 	receive("n2", c.core.Env.Mark+1)
-	if n := c.Counts().FromNonMembers; n != 2 || c.isAnyCacheFull() || c.node.Counters.Malformed.Load() != 0 {
+	if n := c.Counts().FromNonMembers; n != 2 || c.cacheDelay.isAnyCacheFull() ||
+		c.node.Counters.Malformed.Load() != 0 {
 		t.Errorf("%d messages from non-members are counted, or a message was handled", n)
 	}
 	receive("n3", c.core.Env.Mark)

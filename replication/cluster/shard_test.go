@@ -61,7 +61,7 @@ func TestLargeBatchIsDividedAmongProcessors(t *testing.T) {
 	s := newSteppedCluster(t, 3)
 	s.settle(s.requests(steppedPut, 0))
 	for _, c := range s.nodes {
-		c.processors.Store(8)
+		c.loop.processors.Store(8)
 	}
 	received := func() (n uint64) {
 		for _, c := range s.nodes {
@@ -126,7 +126,7 @@ func TestMessagesOfBatchLeaveAfterAllShardsHaveRun(t *testing.T) {
 				}
 			}
 		})
-		c.processors.Store(processors)
+		c.loop.processors.Store(processors)
 		new(steppedCluster).startAll(c, keys, numberedOp(steppedGet, ""))
 		if sent.Load() < keys || early.Load() > 0 {
 			t.Errorf("%d processors: %d of %d messages were sent early", processors, early.Load(), sent.Load())

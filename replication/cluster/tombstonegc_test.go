@@ -24,10 +24,10 @@ func TestTombstoneCollectionKeepsUp(t *testing.T) {
 	}
 	l := newLocalCluster(t, 3, switches{})
 	for _, c := range l.nodes {
-		c.mu.Lock()
+		c.core.Mutex.Lock()
 		c.core.Env.Config.CollectGrace, c.core.Env.Config.CollectInterval = time.Second, 100*time.Millisecond
 		*repair.Inspect(c.core.Repair).NextGC = 0
-		c.mu.Unlock()
+		c.core.Mutex.Unlock()
 	}
 	began, keys := time.Now(), *deletedKeys
 	if testform.Race {

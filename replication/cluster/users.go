@@ -7,7 +7,6 @@ import (
 
 	"kvd/replication/access"
 	"kvd/replication/internal/core"
-	"kvd/replication/internal/member/env"
 	"kvd/replication/wire"
 )
 
@@ -15,8 +14,8 @@ import (
 type memberUsers struct{ c *Cluster }
 
 func (m memberUsers) Policy() (*access.Policy, error) {
-	m.c.mu.Lock()
-	defer m.c.mu.Unlock()
+	m.c.core.Mutex.Lock()
+	defer m.c.core.Mutex.Unlock()
 	if u := &m.c.core.Topology.Users; !u.IsCurrent() || u.Guard().Stale() {
 		// Clients retry this status on another node.
 		return nil, fmt.Errorf("%w: %v", wire.ErrOverloaded, access.ErrStale)
@@ -31,7 +30,7 @@ func (m memberUsers) Change(ctx context.Context, change access.Change) (resp wir
 	err error) {
 	c := m.c
 	left := min(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)), core.MaxRequestTime)
-	if err := c.checkServing(); err != nil {
+	if err := c.admission.checkServing(); err != nil {
 		return resp, err
 	}
 
@@ -40,18 +39,16 @@ func (m memberUsers) Change(ctx context.Context, change access.Change) (resp wir
 		err  error
 	}
 	done := make(chan outcome, 1)
-	s := c.newStepBatch()
-	s.Post(env.Control, func() {
+	c.loop.runInControl(func() {
 		e := c.core.Env
 		c.core.Topology.Users.Change(change, e.InnerDeadline(e.Now.Since+left),
 			func(resp wire.UsersResponse, err error) { done <- outcome{resp, err} })
 	})
 
-	c.drive(s)
 	select {
 	case o := <-done:
 		return o.resp, o.err
-	case <-c.ended:
+	case <-c.loop.running.Done():
 		return resp, fmt.Errorf("%w: the node stopped during the change", wire.ErrInDoubt)
 	case <-ctx.Done():
 		return resp, fmt.Errorf("%w: %v", wire.ErrInDoubt, ctx.Err())

@@ -8,47 +8,34 @@ import (
 	"kvd/replication/internal/member/background"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/stats"
-	"kvd/replication/wire"
 )
-
-// newScheduler returns the scheduler for the background work of c, whose core must exist.
-func (c *Cluster) newScheduler() *background.Scheduler {
-	return background.New(background.Sources{
-		Transfers: c.core.Env.Throttle.Transfers,
-		Requests: func() stats.RequestTimes {
-			return c.node.RequestTimes(wire.KindRead, wire.KindWrite, wire.KindBatch,
-				wire.KindChange, wire.KindTransact)
-		},
-	})
-}
 
 // schedule hands w to the scheduler if it is background work, unless the scheduler's queue is full.
 // If it returns false, w does not yield, so any goroutine may execute it.
-func (c *Cluster) schedule(w *replica.Work) bool {
+func (p *storageWorkers) schedule(w *replica.Work) bool {
 	class, isBackground := backgroundClass(w)
 	if !isBackground {
 		return false
 	}
 	replica.SetYield(w, nil) // the core may submit a Work more than once
-	return c.background.Submit(class, func(t *background.Task) {
+	return p.background.Submit(class, func(t *background.Task) {
 		replica.SetYield(w, t.Yield)
-		c.do(w)
+		p.do(w)
 	})
 }
 
 // logBackgroundError logs the error of w if the core works around it without reporting it.
-func (c *Cluster) logBackgroundError(w *replica.Work) {
+func (p *storageWorkers) logBackgroundError(w *replica.Work) {
 	_, isIOError := errors.AsType[*fs.PathError](w.Result.Err)
 	switch {
 	case w.Job == replica.JobIngestPages:
-		c.options.Logger.Warn("cannot ingest streamed partitions; using ordinary writes",
+		p.log.Warn("cannot ingest streamed partitions; using ordinary writes",
 			"error", w.Result.Err)
 	case w.For == env.ForPut && isIOError:
 		// A failing disk fails every write, so at most one error is logged per minute.
-		minute := int64(time.Since(c.born)/time.Minute) + 1
-		if c.ioErrorMinute.Swap(minute) != minute {
-			c.options.Logger.Error("cannot coordinate a write; check the disk",
+		minute := int64(p.clock.uptime()/time.Minute) + 1
+		if p.ioErrorMinute.Swap(minute) != minute {
+			p.log.Error("cannot coordinate a write; check the disk",
 				"error", w.Result.Err)
 		}
 	}

@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"golang.org/x/sync/semaphore"
 
@@ -109,25 +108,25 @@ func (m *workMemory) wait() {
 	}
 }
 
-// doWithinBudget executes w. Work on large objects that has to wait for its share of the memory
+// do executes w. Work on large objects that has to wait for its share of the memory
 // gets a goroutine of its own, so that it does not delay small Work.
-func (c *Cluster) doWithinBudget(w *replica.Work) {
-	m := &c.workMemory
+func (p *storageWorkers) do(w *replica.Work) {
+	m := &p.memory
 	// A limit of 0 means that the node has no budget.
 	if m.limit == 0 {
-		c.complete(w, c.replica.Do(w))
+		p.complete(w, p.replica.Do(w))
 		return
 	}
 
 	// DoSmall executes w unless it has large objects, in which case it only returns their size.
-	sync, size := replica.DoSmall(c.replica, w)
+	sync, size := replica.DoSmall(p.replica, w)
 	if size == 0 {
-		c.complete(w, sync)
+		p.complete(w, sync)
 		return
 	}
 
 	if w.For == env.ForPut && len(w.Others) > 0 && int64(size) > m.memory.Limit()/2 {
-		c.refuse(w, fmt.Errorf("%w: the batch replaces %d MiB of values, but at most %d MiB are "+
+		p.refuse(w, fmt.Errorf("%w: the batch replaces %d MiB of values, but at most %d MiB are "+
 			"available for one; write fewer keys at once, or raise --memory", wire.ErrTxnTooLarge,
 			size>>20, m.memory.Limit()/2>>20))
 		return
@@ -141,11 +140,11 @@ func (c *Cluster) doWithinBudget(w *replica.Work) {
 
 	run := func() {
 		defer share.Release(weight)
-		if replica.IsPastDeadline(w, time.Since(c.born)) {
-			c.refuse(w, errQueuedTooLong)
+		if replica.IsPastDeadline(w, p.clock.uptime()) {
+			p.refuse(w, errQueuedTooLong)
 			return
 		}
-		c.complete(w, c.replica.Do(w))
+		p.complete(w, p.replica.Do(w))
 	}
 
 	if share.TryAcquire(weight) {
@@ -154,10 +153,10 @@ func (c *Cluster) doWithinBudget(w *replica.Work) {
 	}
 
 	go func() {
-		ctx, cancel := context.WithTimeout(c.invocations.ctx, budget.MaxWait)
+		ctx, cancel := context.WithTimeout(p.loop.running, budget.MaxWait)
 		defer cancel()
 		if share.Acquire(ctx, weight) != nil {
-			c.refuse(w, budget.ErrExhausted)
+			p.refuse(w, budget.ErrExhausted)
 			return
 		}
 		run()
@@ -165,7 +164,7 @@ func (c *Cluster) doWithinBudget(w *replica.Work) {
 }
 
 // refuse fails w, which has not been executed, for lack of memory.
-func (c *Cluster) refuse(w *replica.Work, err error) {
-	c.workMemory.setRefused(w, err)
-	c.complete(w, false) // false: there is nothing to sync
+func (p *storageWorkers) refuse(w *replica.Work, err error) {
+	p.memory.setRefused(w, err)
+	p.complete(w, false) // false: there is nothing to sync
 }

@@ -13,7 +13,9 @@ import (
 // syncer implements group commit: one sync covers all Work that has arrived during the previous
 // one.
 type syncer struct {
-	c          *Cluster
+	loop       *eventLoop
+	store      replica.Store
+	memory     *workMemory
 	durability lsm.Durability
 	wake       chan struct{} // signaled when gathered has Work
 
@@ -21,19 +23,15 @@ type syncer struct {
 	gathered []*replica.Work
 }
 
-func newSyncer(c *Cluster, d lsm.Durability) *syncer {
-	return &syncer{c: c, durability: d, wake: make(chan struct{}, 1)}
-}
-
 // syncAll passes Work that has become visible to the syncers.
-func (c *Cluster) syncAll(all []*replica.Work) {
+func (p *storageWorkers) syncAll(all []*replica.Work) {
 	for len(all) > 0 {
 		d := all[0].Durability
 		n := 1
 		for n < len(all) && all[n].Durability == d {
 			n++
 		}
-		c.syncers[d].add(all[:n])
+		p.syncers[d].add(all[:n])
 		all = all[n:]
 	}
 }
@@ -62,7 +60,8 @@ func (s *syncer) take(buffer []*replica.Work) []*replica.Work {
 	return group
 }
 
-func (s *syncer) loop(ctx context.Context) {
+// run syncs each group, and reports it to the core, until ctx is done.
+func (s *syncer) run(ctx context.Context) {
 	procs.AllowAsync() // a member has its peers' messages to handle during a sync
 	var group []*replica.Work
 	var events []env.Event
@@ -74,21 +73,21 @@ func (s *syncer) loop(ctx context.Context) {
 		}
 
 		group = s.take(group)
-		err := s.c.replica.Store().Sync(s.durability)
+		err := s.store.Sync(s.durability)
 		events = events[:0]
 		for _, w := range group {
-			s.c.workMemory.finish(w)
+			s.memory.finish(w)
 			w.Result.Err = err
 			w.Result.Durable = true
 			event := env.Event{Kind: env.EventWork, Work: w}
 			// The Work of the control shard goes to controlLoop if possible, because it may lead to
 			// a change of the topology, which would delay the next sync.
-			if w.Shard != env.Control || !s.c.control.tryAdd(event) {
+			if w.Shard != env.Control || !s.loop.control.tryAdd(event) {
 				events = append(events, event)
 			}
 		}
 
-		s.c.step(events...)
+		s.loop.step(events...)
 		clear(events) // otherwise the Work stays in memory until a later group overwrites it
 		clear(group)
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"runtime"
 	"slices"
-	"time"
 
 	"kvd/lsm/budget"
 	"kvd/replication/internal/member/replica"
@@ -32,33 +31,33 @@ func staysInBatch(w *replica.Work) bool {
 }
 
 // enqueueUncached hands all to the readers, or to the workers if the readers are far behind.
-func (c *Cluster) enqueueUncached(all []*replica.Work) {
+func (p *storageWorkers) enqueueUncached(all []*replica.Work) {
 	for chunk := range slices.Chunk(all, maxUncachedBatch) {
 		batch := make([]*replica.Work, 0, len(chunk))
 		for _, w := range chunk {
-			if c.workMemory.admit(w) {
+			if p.memory.admit(w) {
 				batch = append(batch, w)
 			} else {
-				c.refuse(w, budget.ErrExhausted)
+				p.refuse(w, budget.ErrExhausted)
 			}
 		}
 
 		select {
-		case c.uncached <- batch:
+		case p.uncached <- batch:
 		default:
 			for _, w := range batch {
-				c.workMemory.finish(w)
-				c.enqueue(w)
+				p.memory.finish(w)
+				p.enqueue(w)
 			}
 		}
 	}
 }
 
-func (c *Cluster) readLoop(ctx context.Context) {
+func (p *storageWorkers) readLoop(ctx context.Context) {
 	for {
 		select {
-		case batch := <-c.uncached:
-			c.doUncached(batch)
+		case batch := <-p.uncached:
+			p.doUncached(batch)
 		case <-ctx.Done():
 			return
 		}
@@ -67,26 +66,26 @@ func (c *Cluster) readLoop(ctx context.Context) {
 
 // doUncached executes a batch. Work that would still block, for example for an object store or in a
 // write stall, goes to the workers, so that it does not delay the rest.
-func (c *Cluster) doUncached(batch []*replica.Work) {
-	now := time.Since(c.born)
+func (p *storageWorkers) doUncached(batch []*replica.Work) {
+	now := p.clock.uptime()
 	timely := batch[:0]
 	for _, w := range batch {
 		if replica.IsPastDeadline(w, now) {
-			c.doUnlessLate(w)
+			p.doUnlessLate(w)
 		} else {
 			timely = append(timely, w)
 		}
 	}
 
-	replica.Prefetch(c.node.DB(), timely)
-	s := c.newStepBatch()
+	replica.Prefetch(p.db, timely)
+	s := p.loop.newStepBatch()
 	for _, w := range timely {
-		if sync, done := c.replica.TryDo(w); done {
-			c.executed(s, w, sync)
+		if sync, done := p.replica.TryDo(w); done {
+			p.executed(s, w, sync)
 		} else {
-			c.workMemory.finish(w)
-			c.enqueue(w)
+			p.memory.finish(w)
+			p.enqueue(w)
 		}
 	}
-	c.drive(s)
+	p.loop.drive(s)
 }

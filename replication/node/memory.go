@@ -13,8 +13,8 @@ import (
 
 // A read cannot reserve its memory in advance, because its size is unknown. It therefore begins as
 // a lookup that stops at a large value, and reserves that value's size before it continues; see
-// standalone.readMemory, Cluster.doWithinBudget and env.Env.Retain. The response is then added to
-// the caller's budget.Lease, where it stays until the caller has sent it.
+// standalone.readMemory, cluster.storageWorkers.do and env.Env.Retain. The response is then added
+// to the caller's budget.Lease, where it stays until the caller has sent it.
 
 // ReserveResponse adds the response in out[len(dst):] to a lease, and returns out, or an error
 // response if there is no memory for it. There are three cases:

@@ -111,7 +111,7 @@ func (m *Member) RunUntilEnd(t testing.TB) (stop func() error) {
 // SetClockOffset makes the wall clock of a member wrong by the given time. Reflection keeps this
 // hook out of the API of package cluster.
 func SetClockOffset(c *cluster.Cluster, offset time.Duration) {
-	field := reflect.ValueOf(c).Elem().FieldByName("clockOffset")
+	field := reflect.ValueOf(c).Elem().FieldByName("clock").FieldByName("offset")
 	(*atomic.Int64)(field.Addr().UnsafePointer()).Store(offset.Milliseconds())
 }
 
