@@ -36,7 +36,8 @@ func (l *steadyLoad) burst(each int, at []*sim.Node) (r loadResult) {
 func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 	testform.Slow(t)
 	stall := func(l *steadyLoad) { l.PauseFor(l.Nodes[0], 200*time.Millisecond) }
-	// The requests for a peer count as load only if they were in flight at its last reply.
+	// The requests for a peer count as load only if they were in flight at its last reply. A peer that stalls before
+	// it has replied in the burst thus gets no more time; see TestWaitingRequestsDoNotDelayAFailover.
 	stallLater := func(l *steadyLoad) {
 		for _, n := range l.Nodes[1:] {
 			n.Do(func(c *sim.Core) { c.Env.Ping(l.Nodes[0].ID) })
@@ -52,6 +53,7 @@ func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 		longest   time.Duration
 	}{
 		"a peer stalls in a burst":         {stallLater, 3000, 0, false, 400 * time.Millisecond},
+		"a peer stalls as a burst begins":  {stall, 3000, 0, true, 400 * time.Millisecond},
 		"a peer stalls without a burst":    {stall, loadKeys, 0, true, 400 * time.Millisecond},
 		"a peer dies in a burst":           {crash, 3000, 0, true, 2 * time.Second},
 		"a peer dies beside idle watchers": {crash, loadKeys, 2000, true, 250 * time.Millisecond},

@@ -17,9 +17,42 @@ import (
 )
 
 // A client that is connected to only one node has most of its writes forwarded. If the owner that
-// received a write crashes, and no other can take over, the client gets an error promptly, not at
-// the deadline.
-func TestForwardedWriteFailsPromptlyWhenOwnerCrashes(t *testing.T) {
+// has received a write crashes, that node repeats the write at another owner.
+func TestForwardedWriteSucceedsWhenItsOwnerCrashes(t *testing.T) {
+	// The owner crashes before the write arrives, before it is replicated, or before the response.
+	for after := time.Duration(0); after < 2*time.Millisecond; after += 500 * time.Microsecond {
+		s := sim.QuietCluster(t, 5, env.Switches{})
+		_, others := s.Owners("k")
+		// An owner refuses the first write as late, because its sender has no reading of its clock.
+		for range 10 {
+			if _, err := s.Put(others[0], "{k}other", "v", ring.Quorum, true); err != nil {
+				t.Fatal(err)
+			}
+		}
+		var first *sim.Node
+		s.OnSend = func(to *sim.Node, msg []byte) {
+			if env.Kind(msg[0]) == env.MsgForward {
+				first, s.OnSend = to, nil
+				s.Net.After(after, to.Crash)
+			}
+		}
+
+		began := s.Net.Now()
+		_, err := s.Put(others[0], "k", "v", ring.Quorum, true)
+		if took := s.Net.Now() - began; err != nil || took > 200*time.Millisecond || first.Up {
+			t.Fatalf("crashed after %v: %v after %v; the owner is still up: %t", after, err, took, first.Up)
+		}
+
+		first.Start()
+		s.RunFor(5 * time.Second)
+		if a, err := s.Get(others[0], "k", ring.All); err != nil || len(a.Values) != 1 || string(a.Values[0]) != "v" {
+			t.Errorf("crashed after %v: the key has %q, %v", after, a.Values, err)
+		}
+	}
+}
+
+// If no other owner can take over, the client gets an error promptly, not at the deadline.
+func TestForwardedWriteFailsPromptlyWhenAllOwnersCrash(t *testing.T) {
 	s := sim.QuietCluster(t, 5, env.Switches{})
 	owners, others := s.Owners("k")
 	for _, n := range owners {
