@@ -6,12 +6,15 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
 	"kvd/replication/stats"
+	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -124,6 +127,48 @@ func TestReadinessDoesNotWaitForNodesThatAreDown(t *testing.T) {
 				h.VoteLost || h.VotersChanging
 		})
 	})
+}
+
+// The replicas of a cluster that version 1.2 has kept at a low feature level have no Paxos votes, and the first
+// linearizable bucket may precede their recovery. If that made them unready, a load balancer would be left without
+// any node.
+func TestFirstLinearizableBucketKeepsNodesReady(t *testing.T) {
+	s := sim.New(t, 1, func(c *sim.Setup) {
+		*c = sim.Setup{Nodes: 3, Replicas: 3, Moves: true, Length: time.Second,
+			Faults: simnet.Faults{Delay: time.Millisecond}}
+	})
+	const voteFrom = 10 * time.Second
+	for _, n := range s.Nodes {
+		n.BeforeWork = func(w *replica.Work) time.Duration {
+			if w.Part == 1 { // an empty partition has no other work than the recovery of its vote
+				return max(voteFrom-s.Net.Now(), 0)
+			}
+			return 0
+		}
+	}
+	s.RunFor(voteFrom / 2)
+	if err := s.SetBucket(s.Nodes[0], version.Linearizable); err != nil {
+		t.Fatal(err)
+	}
+
+	lackedVotes := map[ring.NodeID]bool{}
+	runUntil(t, s, "all nodes have their votes", func() bool {
+		missing := 0
+		for _, n := range s.Nodes {
+			h := n.Core.Health()
+			if h.NotReady != "" {
+				t.Fatalf("%s, with %d partitions without a vote: %s", n.ID, h.CatchUp.Missing, h.NotReady)
+			}
+			if h.CatchUp.Missing > 0 {
+				lackedVotes[n.ID] = true
+			}
+			missing += h.CatchUp.Missing
+		}
+		return missing == 0 && s.Net.Now() > voteFrom
+	})
+	if len(lackedVotes) != len(s.Nodes) {
+		t.Errorf("only these nodes have reported missing votes: %v", lackedVotes)
+	}
 }
 
 // A node that starts empty from the original member list must also catch up on the partitions that
