@@ -2,6 +2,7 @@ package topology_test
 
 import (
 	"errors"
+	"fmt"
 	"testing"
 	"time"
 
@@ -287,6 +288,43 @@ func lowerLevel(t *testing.T, s *sim.Cluster, level uint64, voteDelay time.Durat
 	first.Do(func(c *sim.Core) { c.Topology.Manager.Propose(c.Env.Now.Since+time.Second, lower, delayVotes) })
 	if !s.RunAtMost(time.Second, func() bool { return first.Core.Env.Level() == level }) {
 		t.Fatal("the level was not lowered")
+	}
+}
+
+func TestClusterRisesFromEveryLevelOfLastRelease(t *testing.T) {
+	testform.Slow(t)
+	for level := range uint64(ring.BaseLevel + 1) {
+		t.Run(fmt.Sprint("level ", level), func(t *testing.T) {
+			s := heldCluster(t, 3)
+			for _, key := range []string{"k", "atomic/k"} {
+				if _, err := s.Put(s.Nodes[0], key, "v", ring.Quorum, true); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			lowerLevel(t, s, level, time.Minute)
+			s.RunFor(2 * time.Second) // every member stores the level
+			for _, n := range s.Nodes {
+				n.Crash()
+			}
+			for _, n := range s.Nodes {
+				n.BeforeWork, n.HoldsLevel = nil, false
+				n.Start()
+				if stored := n.Core.Env.Level(); stored != level {
+					t.Fatalf("%s starts at level %d", n.ID, stored)
+				}
+			}
+
+			wantLevel(t, s, ring.Features)
+			for _, n := range s.Nodes {
+				if epoch := n.Core.Env.Place.Epoch; epoch != 1 {
+					t.Errorf("%s is in epoch %d", n.ID, epoch)
+				}
+				s.WantValue(t, n, "k", "v")
+				s.WantValue(t, n, "atomic/k", "v")
+			}
+			s.MustCommit(t, s.Nodes[0], fixture.CommitWrites("1", sim.CommitA, sim.CommitB))
+		})
 	}
 }
 
