@@ -18,7 +18,7 @@ func TestPairsRejectWritesThatTheLayoutCannotStore(t *testing.T) {
 		if err == nil && layout == "plain" {
 			err = db.Put([]byte("z"), nil, lsm.Sync)
 		}
-		if err = errors.Join(err, node.FoundAlone(db), node.ClaimAlone(db)); err != nil {
+		if err = errors.Join(err, node.InitStandalone(db), node.ClaimStandalone(db)); err != nil {
 			t.Fatal(err)
 		}
 		defer db.Close()

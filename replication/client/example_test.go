@@ -42,7 +42,7 @@ func Example() {
 func connectInProcess() (c *client.ClusterClient, stop func()) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
 	if err == nil {
-		err = node.FoundAlone(db)
+		err = node.InitStandalone(db)
 	}
 	if err != nil {
 		log.Fatal(err)

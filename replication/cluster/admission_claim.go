@@ -19,7 +19,7 @@ import (
 //   - A disk is a data directory, identified by its disk number. The topology records one for each
 //     member, which is that member's recorded disk.
 //   - The generation of a topology increases with each forced recovery, by which an operator
-//     restarts a cluster that has lost a majority of its voters; see [Cluster.Line]. Within a
+//     restarts a cluster that has lost a majority of its voters; see ring.Topology. Within a
 //     generation, the version of the topology increases with each change.
 
 // peerClaim is what a node states about itself when it connects to a peer:

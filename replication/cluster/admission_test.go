@@ -17,8 +17,8 @@ import (
 func TestAdmit(t *testing.T) {
 	own := peerClaim{cluster: 1, disk: 10, generation: 5, version: 7}
 	member := ring.Member{ID: "n2", Addr: "recorded", Disk: 20}
-	claim := func(disk, generation, turn uint64) *peerClaim {
-		return &peerClaim{cluster: 1, disk: disk, generation: generation, version: turn}
+	claim := func(disk, generation, version uint64) *peerClaim {
+		return &peerClaim{cluster: 1, disk: disk, generation: generation, version: version}
 	}
 	restored := func(p *peerClaim) *peerClaim { p.restored = true; return p }
 	fresh := func(p *peerClaim) *peerClaim { p.fresh = true; return p }

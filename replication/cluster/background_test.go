@@ -50,7 +50,7 @@ func TestBulkWorkYieldsOnlyBesideRequests(t *testing.T) {
 	t.Run("standalone", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
-			if err != nil || node.FoundAlone(db) != nil {
+			if err != nil || node.InitStandalone(db) != nil {
 				t.Fatal("cannot create the database:", err)
 			}
 			defer db.Close()

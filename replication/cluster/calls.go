@@ -29,13 +29,13 @@ type clientCalls struct {
 
 // pendingCall is a client request in flight.
 type pendingCall struct {
-	kind   wire.Kind
-	began  time.Time
-	answer func(resp []byte) // must not block
-	read   []byte            // key of a sampled read; see stats.KeyWatch
+	kind    wire.Kind
+	began   time.Time
+	respond func(resp []byte) // must not block
+	read    []byte            // key of a sampled read; see stats.KeyWatch
 }
 
-type answeredCall struct {
+type completedCall struct {
 	pendingCall
 	resp []byte
 }
@@ -43,30 +43,30 @@ type answeredCall struct {
 // call passes a request to the core and waits for the response, which arrives by the deadline.
 func (cc *clientCalls) call(ctx context.Context, req []byte) []byte {
 	hasWaited := cc.cacheDelay.awaitEviction(ctx, req)
-	answer := make(chan []byte, 1)
+	response := make(chan []byte, 1)
 	lease := budget.LeaseOf(ctx)
 	deliver := func(resp []byte) {
-		answer <- cc.node.ReserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
+		response <- cc.node.ReserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
 	}
 	cc.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
 		[]func([]byte){deliver}, cc.invocations.isHandler(ctx))
 	if hasWaited {
-		// Report a lack of replicas as an overload, which the client retries; see cache.go.
-		return afterDelay(<-answer)
+		// Report a lack of replicas as an overload, which the client retries; see cacheDelay.
+		return afterDelay(<-response)
 	}
-	return <-answer
+	return <-response
 }
 
 // start implements Start. areAccepted exempts the requests from the limit on those in flight. It is
 // set for the requests of an InvokeHandler, whose invocation the node has accepted already.
-func (cc *clientCalls) start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte),
+func (cc *clientCalls) start(reqs [][]byte, deadlines []time.Time, callbacks []func(resp []byte),
 	areAccepted bool) {
 	now := time.Now()
 	reads := cc.node.Counters.Keys.NoteRequests(reqs)
 	s := cc.loop.newStepBatch()
 	for i, req := range reqs {
 		s.calls = append(s.calls, pendingCall{kind: wire.Kind(req[0]), began: now,
-			answer: answers[i]})
+			respond: callbacks[i]})
 		if reads != nil {
 			s.calls[i].read = reads[i]
 		}
@@ -80,14 +80,14 @@ func (cc *clientCalls) start(reqs [][]byte, deadlines []time.Time, answers []fun
 	for i, req := range reqs {
 		switch left := deadlines[i].Sub(now); {
 		case !isOpen:
-			answers[i](wire.AppendError(nil, wire.ErrDraining))
+			callbacks[i](wire.AppendError(nil, wire.ErrDraining))
 		case left > 0:
 			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
 			s.AddRequest(s.tokens[i], req, now.Sub(cc.clock.born)+left, areAccepted)
 		default:
 			// The deadline has passed already.
 			if call, ok := cc.table.take(s.tokens[i]); ok {
-				cc.deliver([]answeredCall{
+				cc.deliver([]completedCall{
 					{call, wire.AppendError(nil, context.DeadlineExceeded)}})
 			}
 		}
@@ -96,7 +96,7 @@ func (cc *clientCalls) start(reqs [][]byte, deadlines []time.Time, answers []fun
 }
 
 // deliver delivers responses and counts them in the statistics.
-func (cc *clientCalls) deliver(all []answeredCall) {
+func (cc *clientCalls) deliver(all []completedCall) {
 	if len(all) == 0 {
 		return
 	}
@@ -113,7 +113,7 @@ func (cc *clientCalls) deliver(all []answeredCall) {
 		if a.read != nil {
 			cc.node.Counters.Keys.Record(a.read, len(a.resp), true, now) // true: it was sampled
 		}
-		a.answer(a.resp)
+		a.respond(a.resp)
 		a.resp = nil // the memory budget covers only the caller's copy, so free this one
 	}
 }
@@ -127,6 +127,6 @@ func (cc *clientCalls) failPending() {
 		if mayBeApplied { // some replicas may have stored it
 			err = fmt.Errorf("%w: the node stopped during the write", wire.ErrInDoubt)
 		}
-		p.answer(wire.AppendWriteError(nil, err)) // the request may be a write
+		p.respond(wire.AppendWriteError(nil, err)) // the request may be a write
 	}
 }

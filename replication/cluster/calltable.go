@@ -11,7 +11,7 @@ import (
 //
 // The use count ensures that a token never matches a later request in the same slot.
 type callTable struct {
-	turn    atomic.Uint32 // selects the stripes in round robin
+	next    atomic.Uint32 // selects the stripes in round robin
 	stripes [callStripes]callStripe
 }
 
@@ -33,7 +33,7 @@ type callSlot struct {
 
 // add stores calls, and appends their tokens to dst. It returns false if the table is closed.
 func (t *callTable) add(dst []uint64, calls []pendingCall) ([]uint64, bool) {
-	number := t.turn.Add(1) % callStripes
+	number := t.next.Add(1) % callStripes
 	s := &t.stripes[number]
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -63,7 +63,7 @@ func (t *callTable) take(token uint64) (call pendingCall, ok bool) {
 	s := &t.stripes[token%callStripes]
 	at := uint32(token) / callStripes
 	s.mu.Lock()
-	if slot := &s.slots[at]; slot.token == token && slot.answer != nil {
+	if slot := &s.slots[at]; slot.token == token && slot.respond != nil {
 		call = slot.pendingCall
 		slot.pendingCall = pendingCall{}
 		ok = true
@@ -80,7 +80,7 @@ func (t *callTable) close() (calls []pendingCall) {
 		s.mu.Lock()
 		s.isClosed = true
 		for at := range s.slots {
-			if slot := &s.slots[at]; slot.answer != nil {
+			if slot := &s.slots[at]; slot.respond != nil {
 				calls = append(calls, slot.pendingCall)
 				slot.pendingCall = pendingCall{}
 			}

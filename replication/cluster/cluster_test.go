@@ -24,14 +24,14 @@ import (
 // localCluster is a cluster in one process, with real engines and function calls instead of a
 // network.
 type localCluster struct {
-	t                      testing.TB
-	nodes                  []*Cluster
-	stop                   context.CancelFunc
-	down                   []atomic.Bool
-	sent                   []atomic.Int64 // bytes of messages, by receiver
-	place                  *ring.Placement
-	pages                  atomic.Int64 // scan pages that clients have requested
-	inFlight, mostInFlight atomic.Int64 // concurrent page requests
+	t                     testing.TB
+	nodes                 []*Cluster
+	stop                  context.CancelFunc
+	down                  []atomic.Bool
+	sent                  []atomic.Int64 // bytes of messages, by receiver
+	place                 *ring.Placement
+	pages                 atomic.Int64 // scan pages that clients have requested
+	inFlight, maxInFlight atomic.Int64 // concurrent page requests
 }
 
 func newLocalCluster(t testing.TB, n int, off ...switches) *localCluster {
@@ -171,8 +171,8 @@ func (l localCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) 
 	if wire.Kind(req[0]) == wire.KindPage {
 		l.l.pages.Add(1)
 		n := l.l.inFlight.Add(1)
-		for most := l.l.mostInFlight.Load(); n > most; most = l.l.mostInFlight.Load() {
-			l.l.mostInFlight.CompareAndSwap(most, n)
+		for maximum := l.l.maxInFlight.Load(); n > maximum; maximum = l.l.maxInFlight.Load() {
+			l.l.maxInFlight.CompareAndSwap(maximum, n)
 		}
 		defer l.l.inFlight.Add(-1)
 	}

@@ -27,7 +27,7 @@ func TestBulkWorkDoesNotYieldUntilItsDeadline(t *testing.T) {
 				return
 			}
 			db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
-			if err != nil || node.FoundAlone(db) != nil {
+			if err != nil || node.InitStandalone(db) != nil {
 				t.Fatal("cannot create the database:", err)
 			}
 			defer db.Close()

@@ -17,14 +17,14 @@ import (
 // TestWhatIsOnDiskIsLeftToCall: a read of the disk on the goroutine that reads a stream had all
 // requests of the stream wait for it.
 func TestWhatIsOnDiskIsLeftToCall(t *testing.T) {
-	alone, node, _ := testnode.New(t)
+	single, node, _ := testnode.New(t)
 	// Building Merkle trees and recovering acceptors would read the table too, and cache its blocks.
 	l := newLocalCluster(t, 3, switches{Trees: true})
 	c := l.client()
 	ctx := t.Context()
 	for i := range 100 {
 		key := fmt.Appendf(nil, "key%d", i)
-		if err := alone.Put(ctx, key, []byte("v"), lsm.NoSync); err != nil {
+		if err := single.Put(ctx, key, []byte("v"), lsm.NoSync); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := c.Put(ctx, key, []byte("v"), client.WriteOptions{Level: ring.All}); err != nil {

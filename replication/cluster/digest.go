@@ -55,8 +55,8 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 		part := ring.PartitionOf(key)
 		policy := c.replica.Policy(key)
 		move := place.Move(part)
-		// Stamp is the epoch in which the owners of the partition last changed. If it is later than
-		// the client's epoch, the client does not know the current replicas.
+		// If the owners of the partition have changed since the client's epoch, the client does not
+		// know the current replicas.
 		if !place.Owns(c.options.Self, part) || place.EpochOf(part) > epoch {
 			return digest, false
 		}

@@ -20,12 +20,12 @@ var expiredKeys = flag.Int("expired", 20000, "values in TestExpiryKeepsUpWithMan
 
 // count returns the number of keys with the given prefixes on all nodes, up to most for each node
 // and prefix.
-func (l *localCluster) count(t *testing.T, most int, prefixes ...byte) (n int) {
+func (l *localCluster) count(t *testing.T, maximum int, prefixes ...byte) (n int) {
 	t.Helper()
 	for _, c := range l.nodes {
 		for _, prefix := range prefixes {
 			it := c.replica.Store().Iter([]byte{prefix}, []byte{prefix + 1})
-			for here := 0; here < most && it.Next(); here++ {
+			for here := 0; here < maximum && it.Next(); here++ {
 				n++
 			}
 			if err := it.Close(); err != nil {

@@ -50,7 +50,7 @@ func TestJoinerKnowsItsCluster(t *testing.T) {
 }
 
 // The first node of a cluster knows the cluster even if it stops immediately after the bootstrap.
-func TestFounderKnowsItsCluster(t *testing.T) {
+func TestFirstMemberKnowsItsCluster(t *testing.T) {
 	db := testnode.OpenDB(t, "data", lsm.Options{})
 	newMember(t, db, Options{Placement: fixture.Placement(1, 1, 0)})
 	if self, known, err := StoredCluster(db); self != "n1" || known == nil || err != nil {

@@ -167,7 +167,7 @@ func (s *steppedCluster) acceptsInline(fill byte) bool {
 	op := steppedChange(wire.IfPresent, fill)
 	for i, reqs := range s.linearRequests(op, 0) {
 		s.open.Add(int64(len(reqs)))
-		s.nodes[i].Start(reqs, s.deadlines[:len(reqs)], s.answers[:len(reqs)])
+		s.nodes[i].Start(reqs, s.deadlines[:len(reqs)], s.callbacks[:len(reqs)])
 	}
 	s.deliver()
 	isStored := true

@@ -56,12 +56,12 @@ type eventLoop struct {
 // buffers.
 type stepBatch struct {
 	core.Batch
-	counts   stats.Counts // of the stateless shard, since the last call of react
-	calls    []pendingCall
-	tokens   []uint64
-	answered []answeredCall
-	unsynced []*replica.Work // visible, but not yet durable
-	uncached []*replica.Work // has missed the block cache; used only within execute
+	counts    stats.Counts // of the stateless shard, since the last call of react
+	calls     []pendingCall
+	tokens    []uint64
+	completed []completedCall
+	unsynced  []*replica.Work // visible, but not yet durable
+	uncached  []*replica.Work // has missed the block cache; used only within execute
 }
 
 func (l *eventLoop) newStepBatch() *stepBatch {
@@ -197,15 +197,15 @@ func (l *eventLoop) respondAndSend(s *stepBatch) {
 	for i := range s.Out.Effects {
 		if e := &s.Out.Effects[i]; e.Kind == env.EffectRespond {
 			if call, ok := l.calls.table.take(e.Token); ok {
-				s.answered = append(s.answered, answeredCall{call, e.Response})
+				s.completed = append(s.completed, completedCall{call, e.Response})
 			}
 			e.Response = nil // so that clientCalls.deliver drops the last reference
 		}
 	}
 
-	l.calls.deliver(s.answered)
-	clear(s.answered)
-	s.answered = s.answered[:0]
+	l.calls.deliver(s.completed)
+	clear(s.completed)
+	s.completed = s.completed[:0]
 	for i := range s.Out.Effects {
 		switch e := &s.Out.Effects[i]; e.Kind {
 		case env.EffectMembers:

@@ -109,9 +109,9 @@ func (ms *membership) isReplaced() bool {
 	return ms.core.Topology.Reports.IsDiskReplaced()
 }
 
-// Line returns the topology generation, [ring.Topology.Generation]. It is 0 until the first forced
-// recovery and increases with each one. A node with a lower generation was excluded by a recovery.
-func (ms *membership) Line() uint64 {
+// Generation returns [ring.Topology.Generation]. It is 0 until the first forced recovery and
+// increases with each one. A node with a lower generation was excluded by a recovery.
+func (ms *membership) Generation() uint64 {
 	ms.core.Mutex.Lock()
 	defer ms.core.Mutex.Unlock()
 	return ms.core.Env.Generation()

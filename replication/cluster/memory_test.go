@@ -243,7 +243,7 @@ func onLimitedNodes(t *testing.T, test func(t *testing.T, n limitedNode)) {
 			t.Fatal(err)
 		}
 		defer db.Close()
-		if err := node.FoundAlone(db); err != nil {
+		if err := node.InitStandalone(db); err != nil {
 			t.Fatal(err)
 		}
 		m := budget.NewMemory(testnode.BudgetBytes)

@@ -30,7 +30,7 @@ func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, space *n
 	var pending sync.WaitGroup
 	started := make([][]byte, 0, len(reqs))
 	deadlines := make([]time.Time, 0, len(reqs))
-	answers := make([]func([]byte), 0, len(reqs))
+	callbacks := make([]func([]byte), 0, len(reqs))
 	for i, req := range reqs {
 		if resp, ok := c.TryCall(req, nil); ok {
 			if space.Take(resp) {
@@ -41,7 +41,7 @@ func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, space *n
 
 		started = append(started, req)
 		deadlines = append(deadlines, deadline)
-		answers = append(answers, func(resp []byte) {
+		callbacks = append(callbacks, func(resp []byte) {
 			if space.Take(resp) {
 				resps[i] = bytes.Clone(resp) // it is valid only during this call
 			}
@@ -51,7 +51,7 @@ func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, space *n
 
 	if len(started) > 0 {
 		pending.Add(len(started))
-		c.Start(started, deadlines, answers)
+		c.Start(started, deadlines, callbacks)
 		pending.Wait()
 	}
 }

@@ -36,7 +36,7 @@ func OpenStored(dbs ...*lsm.DB) (*Stored, error) { return OpenStoredAt(time.Now(
 // OpenStoredAt is like OpenStored, but judges expiry by now, such as the time of a backup.
 func OpenStoredAt(now time.Time, dbs ...*lsm.DB) (*Stored, error) {
 	s := &Stored{now: now.UnixMilli()}
-	turn := uint64(0) // of the latest topology
+	latest := uint64(0) // the version of the latest topology
 	for _, db := range dbs {
 		_, isMember := errors.AsType[*ring.OwnedError](node.CheckUnowned(db))
 		if !isMember && len(dbs) > 1 {
@@ -55,8 +55,8 @@ func OpenStoredAt(now time.Time, dbs ...*lsm.DB) (*Stored, error) {
 		if err != nil {
 			return nil, fmt.Errorf("read the topology: %w", err)
 		}
-		if topology != nil && (s.place == nil || topology.Version > turn) {
-			turn = topology.Version
+		if topology != nil && (s.place == nil || topology.Version > latest) {
+			latest = topology.Version
 			s.rules = topology.Rules()
 			s.place = member.Place
 		}

@@ -31,7 +31,7 @@ type steppedCluster struct {
 	delivered    int          // messages
 	open, failed atomic.Int64 // requests
 	deadlines    []time.Time
-	answers      []func([]byte)
+	callbacks    []func([]byte)
 }
 
 type steppedLink struct {
@@ -53,7 +53,7 @@ func newSteppedCluster(t testing.TB, n int, buckets ...string) *steppedCluster {
 	s := &steppedCluster{t: t, place: fixture.Placement(n, 3, 0)}
 	for range steppedCallers {
 		s.deadlines = append(s.deadlines, time.Now().Add(testnode.HangTimeout))
-		s.answers = append(s.answers, func(resp []byte) {
+		s.callbacks = append(s.callbacks, func(resp []byte) {
 			if wire.Status(resp[0]) != wire.StatusOK {
 				s.failed.Add(1)
 			}
@@ -127,7 +127,7 @@ func (s *steppedCluster) requests(op wire.Op, first int) [][][]byte {
 
 func (s *steppedCluster) start(node int, reqs [][]byte) {
 	s.open.Add(int64(len(reqs)))
-	s.nodes[node].Start(reqs, s.deadlines[:len(reqs)], s.answers[:len(reqs)])
+	s.nodes[node].Start(reqs, s.deadlines[:len(reqs)], s.callbacks[:len(reqs)])
 	if s.pause != nil {
 		s.pause()
 	}
@@ -179,15 +179,15 @@ func TestCostTableOfQuorumRequests(t *testing.T) {
 		op   wire.Op
 	}{{"put", steppedPut}, {"get", steppedGet}} {
 		reqs := s.requests(c.op, 0)
-		least := 1e9 // of several tries, because background work allocates too
+		minimum := 1e9 // of several tries, because background work allocates too
 		for range costTries {
-			least = min(least, testing.AllocsPerRun(1, func() {
+			minimum = min(minimum, testing.AllocsPerRun(1, func() {
 				if !s.round(reqs) {
 					t.Errorf("a %s has failed", c.name)
 				}
 			})/steppedCallers)
 		}
-		costs.Check(t, "64 callers, "+c.name, costs.Counts{"allocations": least})
+		costs.Check(t, "64 callers, "+c.name, costs.Counts{"allocations": minimum})
 	}
 }
 

@@ -40,8 +40,7 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	defer node.ReadBuffers.Put(buf)
 
 	o, _, done, err := c.replica.TryReadInto(buf[:0], part, op.Key)
-	// Stamp is the partition epoch. If it has changed during the read, the node may no longer own
-	// the partition.
+	// If the epoch of the partition has changed during the read, the node may no longer own it.
 	if !done || err != nil || c.placement().EpochOf(part) != place.EpochOf(part) {
 		return dst, false // Call may read from disk, or use another replica
 	}
@@ -95,7 +94,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	began := time.Now()
 	resp := c.calls.call(ctx, req)
 	if kind == wire.KindPage && isYieldingPage(req, resp) {
-		// A long scan yields to other requests; see background.go.
+		// A long scan yields to other requests; see Node.YieldPage.
 		c.node.YieldPage(ctx, began, len(resp))
 	}
 	return append(dst, resp...), nil
@@ -115,8 +114,8 @@ func (c *Cluster) Starts(req []byte) bool {
 }
 
 // Start passes requests to the core. Each request receives a response by its deadline.
-func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
-	c.calls.start(reqs, deadlines, answers, false) // false: the limit on requests in flight applies
+func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, callbacks []func(resp []byte)) {
+	c.calls.start(reqs, deadlines, callbacks, false) // false: the requests are not exempt
 }
 
 // serveBasic serves a basic request, from a client that is unaware of clusters, at QUORUM. Of
@@ -137,10 +136,10 @@ func (c *Cluster) serveBasic(ctx context.Context, req, dst []byte) []byte {
 		op = r.Batch()
 	}
 
-	answer, _ := c.Call(ctx, op.AppendTo(nil), nil)
-	body, err := wire.DecodeResponse(answer)
+	response, _ := c.Call(ctx, op.AppendTo(nil), nil)
+	body, err := wire.DecodeResponse(response)
 	if err != nil {
-		return append(dst, answer...)
+		return append(dst, response...)
 	}
 	if r.Kind != wire.KindGet {
 		return append(dst, byte(wire.StatusOK))
@@ -177,11 +176,11 @@ func isYieldingPage(req, resp []byte) bool {
 // await serves a KindAwait on a cluster member. The response carries no data, so a wait that ends
 // early simply succeeds, and the watcher reads the journal again.
 func (c *Cluster) await(ctx context.Context, req []byte) []byte {
-	answer := make(chan []byte, 1)
+	response := make(chan []byte, 1)
 	c.Start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
-		[]func([]byte){func(resp []byte) { answer <- bytes.Clone(resp) }})
+		[]func([]byte){func(resp []byte) { response <- bytes.Clone(resp) }})
 	select {
-	case resp := <-answer:
+	case resp := <-response:
 		return resp
 	case <-ctx.Done():
 	case <-c.node.Draining():

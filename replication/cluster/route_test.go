@@ -49,15 +49,15 @@ func TestDividedBatchSendsTopologyImmediately(t *testing.T) {
 // Two shards receive each response to a Promise.
 func TestPromiseIsCountedOnce(t *testing.T) {
 	c := idleMember(t, func(env.Kind) {})
-	stamp, body := c.placement().EpochOf(0), (&cas.Message{Kind: cas.Promised}).AppendTo(nil)
+	epoch, body := c.placement().EpochOf(0), (&cas.Message{Kind: cas.Promised}).AppendTo(nil)
 	receive := func(from string, epoch uint64, body []byte) {
 		m := env.Message{Kind: env.MsgPaxos, Cluster: c.core.Env.Mark, Epoch: epoch, Body: body}
 		c.HandlePeer(from, [][]byte{m.AppendTo(nil)})
 	}
-	receive("n2", stamp, body)
-	receive("n2", stamp+1, body)
-	receive("n2", stamp, body[:1])
-	receive("n9", stamp, body)
+	receive("n2", epoch, body)
+	receive("n2", epoch+1, body)
+	receive("n2", epoch, body[:1])
+	receive("n9", epoch, body)
 	n := c.Counts()
 	if n.WrongEpoch != 1 || n.Malformed != 1 || n.FromNonMembers != 1 {
 		t.Errorf("%d with a wrong epoch, %d malformed, %d from non-members; want 1 of each",

@@ -47,7 +47,7 @@ func TestClusterScanReadsNoMoreThanItNeeds(t *testing.T) {
 		name                string
 		lower, upper        string
 		limit, stopAt, want int // pairs
-		most                int64
+		maximum             int64
 	}{
 		{"one pair", "key", "l", 1, 0, 1, 3},                   // the first partition may have none
 		{"all of one tag", "{large}", "{large~", 0, 0, 40, 14}, // pages of three pairs
@@ -67,8 +67,8 @@ func TestClusterScanReadsNoMoreThanItNeeds(t *testing.T) {
 		if r.stopAt == 0 && err != nil || r.stopAt > 0 && err != stop || seen != r.want {
 			t.Errorf("%s: %d pairs, want %d, %v", r.name, seen, r.want, err)
 		}
-		if n := l.pages.Load() - before; n > r.most {
-			t.Errorf("%s: %d pages, want %d at most", r.name, n, r.most)
+		if n := l.pages.Load() - before; n > r.maximum {
+			t.Errorf("%s: %d pages, want %d at most", r.name, n, r.maximum)
 		}
 	}
 	none := func(_ []byte, _ [][]byte) error { return nil }
@@ -102,7 +102,7 @@ func TestConcurrentScansShareReadAheadBudget(t *testing.T) {
 	}
 	wg.Wait()
 	// The first to begin and the last to end read ahead.
-	if n := l.mostInFlight.Load(); n > 2*scans {
+	if n := l.maxInFlight.Load(); n > 2*scans {
 		t.Errorf("%d pages were requested concurrently by %d scans", n, scans)
 	}
 }

@@ -15,9 +15,9 @@ func (c *Cluster) Configure(ctx context.Context, changes ring.Settings) error {
 		return err
 	}
 	op := wire.Op{Kind: wire.KindMembers, Change: change}
-	answer, err := c.Call(ctx, op.AppendTo(nil), nil)
+	response, err := c.Call(ctx, op.AppendTo(nil), nil)
 	if err == nil {
-		_, err = wire.DecodeResponse(answer)
+		_, err = wire.DecodeResponse(response)
 	}
 	return err
 }

@@ -23,17 +23,17 @@ import (
 // startAll starts one request for each of n keys at a node, in one batch, and then overwrites the
 // requests. The returned function delivers messages until all requests have their responses.
 func (s *steppedCluster) startAll(c *Cluster, n int, op func(i int) wire.Op) (wait func() [][]byte) {
-	reqs, responses, answers := make([][]byte, n), make([][]byte, n), make([]func([]byte), n)
+	reqs, responses, callbacks := make([][]byte, n), make([][]byte, n), make([]func([]byte), n)
 	var open atomic.Int32
 	open.Store(int32(n))
 	for i := range reqs {
 		o := op(i)
-		reqs[i], answers[i] = o.AppendTo(nil), func(resp []byte) {
+		reqs[i], callbacks[i] = o.AppendTo(nil), func(resp []byte) {
 			responses[i] = bytes.Clone(resp)
 			open.Add(-1)
 		}
 	}
-	c.Start(reqs, slices.Repeat([]time.Time{time.Now().Add(testnode.HangTimeout)}, n), answers)
+	c.Start(reqs, slices.Repeat([]time.Time{time.Now().Add(testnode.HangTimeout)}, n), callbacks)
 	for _, req := range reqs {
 		clear(req)
 	}
@@ -188,8 +188,8 @@ func TestRequestsTakeOnlyTheLockOfTheirShard(t *testing.T) {
 func TestTokenMatchesOnlyItsOwnCall(t *testing.T) {
 	var table callTable
 	add := func(kind wire.Kind) uint64 {
-		table.turn.Store(0)
-		tokens, ok := table.add(nil, []pendingCall{{kind: kind, answer: func([]byte) {}}})
+		table.next.Store(0)
+		tokens, ok := table.add(nil, []pendingCall{{kind: kind, respond: func([]byte) {}}})
 		if !ok {
 			t.Fatal("the table is closed")
 		}

@@ -42,7 +42,7 @@ func startStandalone() (url string, stop func()) {
 	check(err)
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
 	check(err)
-	check(node.FoundAlone(db))
+	check(node.InitStandalone(db))
 	server, err := netquic.Listen("127.0.0.1:0", netquic.Options{Identity: identity})
 	check(err)
 	ctx, cancel := context.WithCancel(context.Background())

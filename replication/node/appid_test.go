@@ -38,7 +38,7 @@ func TestUserKeysAreNotMistakenForClusterMetadata(t *testing.T) {
 		if err := CheckUnowned(db); err != nil {
 			t.Errorf("%s, without an application ID: %v", name, err)
 		}
-		if err := ClaimAlone(db); err != nil {
+		if err := ClaimStandalone(db); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 		// With the other keys deleted, the application ID still decides.
@@ -49,7 +49,7 @@ func TestUserKeysAreNotMistakenForClusterMetadata(t *testing.T) {
 				}
 			}
 		}
-		if err := ClaimAlone(db); err != nil {
+		if err := ClaimStandalone(db); err != nil {
 			t.Errorf("%s, with only the metadata-like keys left: %v", name, err)
 		}
 		var wrong *ring.IdentityError
@@ -102,8 +102,8 @@ func TestClusterDatabaseIsRecognized(t *testing.T) {
 			}
 			for _, dir := range []string{dir, dir + "copy", dir + "saved"} {
 				db := testnode.OpenOn(t, disk, dir)
-				if e, ok := errors.AsType[*ring.OwnedError](ClaimAlone(db)); !ok || e.Node != "Mand" {
-					t.Errorf("opening %s as a standalone node: %v", dir, ClaimAlone(db))
+				if e, ok := errors.AsType[*ring.OwnedError](ClaimStandalone(db)); !ok || e.Node != "Mand" {
+					t.Errorf("opening %s as a standalone node: %v", dir, ClaimStandalone(db))
 				}
 				if _, err := cluster.New(db, o); err != nil {
 					t.Errorf("%s for its node: %v", dir, err)
@@ -116,7 +116,7 @@ func TestClusterDatabaseIsRecognized(t *testing.T) {
 // A database can change its owner only while it is empty.
 func TestEmptyDatabaseCanChangeOwner(t *testing.T) {
 	db := testnode.OpenOn(t, vfs.NewMem(), "d")
-	if err := ClaimAlone(db); err != nil {
+	if err := ClaimStandalone(db); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := cluster.New(db, cluster.Options{Self: "Mand", Placement: mandPlacement(t)}); err != nil {
@@ -125,7 +125,7 @@ func TestEmptyDatabaseCanChangeOwner(t *testing.T) {
 	if err := db.Hooks().SetApplicationID(1); err != nil {
 		t.Fatal(err)
 	}
-	if err := ClaimAlone(db); !errors.Is(err, standalone.ErrOtherProgram) {
+	if err := ClaimStandalone(db); !errors.Is(err, standalone.ErrOtherProgram) {
 		t.Errorf("the database of another program: %v", err)
 	}
 }
@@ -134,7 +134,7 @@ func TestEmptyDatabaseCanChangeOwner(t *testing.T) {
 func TestCheckpointWithMetadataLikeKeyIsMarkedStandalone(t *testing.T) {
 	disk := vfs.NewMem()
 	db := testnode.OpenOn(t, disk, "d")
-	if err := ClaimAlone(db); err != nil {
+	if err := ClaimStandalone(db); err != nil {
 		t.Fatal(err)
 	}
 	c := client.NewClient(&testnode.Direct{Node: New(db, Options{})}, testnode.ErrLost)
@@ -165,7 +165,7 @@ func TestCorruptDatabaseKeepsItsOwner(t *testing.T) {
 		}
 	}
 	db = testnode.OpenOn(t, disk, "d")
-	if e, ok := errors.AsType[*ring.OwnedError](ClaimAlone(db)); !ok || e.Node != "?" {
-		t.Errorf("a standalone node can claim the database: %v", ClaimAlone(db))
+	if e, ok := errors.AsType[*ring.OwnedError](ClaimStandalone(db)); !ok || e.Node != "?" {
+		t.Errorf("a standalone node can claim the database: %v", ClaimStandalone(db))
 	}
 }

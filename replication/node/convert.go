@@ -11,10 +11,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file converts a standalone node to the first member of a new cluster, which the API calls
-// growing. An administrator starts the conversion (changeConversion), the node copies its data into
-// partitions while it keeps serving (Grow), and the server then stops it and writes the first
-// topology (BecomeMember).
+// This file converts a standalone node to the first member of a new cluster. An administrator
+// starts the conversion (changeConversion), the node copies its data into partitions while it keeps
+// serving (Convert), and the server then stops it and writes the first topology
+// (cluster.BecomeMember).
 
 // changeConversion starts or aborts the conversion to a cluster, and returns its progress. With
 // onlyPlan, it only checks that this is possible.
@@ -86,10 +86,10 @@ func (n *Node) wakeConversion() {
 	}
 }
 
-// Grow waits for a request to convert this node to a cluster, and then copies its data into
+// Convert waits for a request to convert this node to a cluster, and then copies its data into
 // partitions. It returns nil when all data is copied; the caller must then stop the node and call
-// BecomeMember. After an error, Grow can be called again to resume.
-func (n *Node) Grow(ctx context.Context) error {
+// cluster.BecomeMember. After an error, Convert can be called again to resume.
+func (n *Node) Convert(ctx context.Context) error {
 	if n.store.MemberID() != "" { // begun before a restart, or by an earlier call
 		n.wakeConversion()
 	}
@@ -98,11 +98,11 @@ func (n *Node) Grow(ctx context.Context) error {
 		select {
 		case <-n.conversionWake:
 			n.conversionErr.Store(nil)
-			isGrown, err := n.store.Convert(ctx)
+			isCopied, err := n.store.Convert(ctx)
 			if err != nil {
 				n.conversionErr.Store(&err)
 			}
-			if isGrown || err != nil {
+			if isCopied || err != nil {
 				return err
 			}
 		case <-ctx.Done():
@@ -111,6 +111,6 @@ func (n *Node) Grow(ctx context.Context) error {
 	}
 }
 
-// GrowsInto returns the member ID that the node will have after its conversion to a cluster, or ""
+// MemberID returns the member ID that the node will have after its conversion to a cluster, or ""
 // if no conversion was requested.
-func (n *Node) GrowsInto() ring.NodeID { return n.store.MemberID() }
+func (n *Node) MemberID() ring.NodeID { return n.store.MemberID() }

@@ -27,9 +27,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// grower is a node by itself that grows while it is written to and loses its power, and what its
+// converter is a standalone node that is converted while it is written to and loses its power, and what its
 // users know of it: the values of each key as shown makes them.
-type grower struct {
+type converter struct {
 	t    *testing.T
 	rng  *rand.Rand
 	disk *vfs.Mem
@@ -67,7 +67,7 @@ func shownAt(all string, now uint64) string {
 }
 
 // writeEnding writes a value that ends, or some that did not see each other.
-func (g *grower) writeEnding() {
+func (g *converter) writeEnding() {
 	g.now += g.rng.Uint64N(20_000)
 	key := fmt.Sprintf("%c%d", 'a'+g.rng.IntN(4), g.rng.IntN(300))
 	v := version.Sibling{Value: fmt.Appendf(nil, "e%d", g.rng.Uint32())}
@@ -100,7 +100,7 @@ func (g *grower) writeEnding() {
 }
 
 // sweep takes away some of what has ended, by what the index had then or before earlier writes.
-func (g *grower) sweep() {
+func (g *converter) sweep() {
 	if g.due == nil || g.due.IsDone() {
 		g.due = replica.NewExpiryCursor(int64(g.now), true)
 	}
@@ -112,14 +112,14 @@ func (g *grower) sweep() {
 	}
 }
 
-func (g *grower) open() {
+func (g *converter) open() {
 	fsys := g.fsys
 	if fsys == nil {
 		fsys = g.disk
 	}
 	db, err := lsm.Open("/db", lsm.Options{FS: fsys, MemtableBytes: 128 << 10})
 	if err == nil {
-		err = errors.Join(FoundAlone(db), ClaimAlone(db))
+		err = errors.Join(InitStandalone(db), ClaimStandalone(db))
 	}
 	if err != nil {
 		g.t.Fatal(err)
@@ -128,7 +128,7 @@ func (g *grower) open() {
 }
 
 // becomeMember copies all that is left, and has the node found a cluster.
-func (g *grower) becomeMember() {
+func (g *converter) becomeMember() {
 	g.t.Helper()
 	_, err := g.node.Store().Convert(g.t.Context())
 	place, placeErr := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "127.0.0.1:1"}}, 1)
@@ -141,7 +141,7 @@ func (g *grower) becomeMember() {
 }
 
 // write does a few writes in one batch, durably.
-func (g *grower) write() {
+func (g *converter) write() {
 	switch g.rng.IntN(16) {
 	case 0:
 		g.sweep()
@@ -169,14 +169,14 @@ func (g *grower) write() {
 }
 
 // cutPower has everything that was not synced lost, or a part of it.
-func (g *grower) cutPower() {
+func (g *converter) cutPower() {
 	g.disk = g.disk.Crash(g.rng, vfs.CrashMode(g.rng.IntN(int(vfs.KeepOne)+1)))
 	_ = g.db.Close() // frees its off-heap memory; it writes only to the disk from before the crash
 	g.open()
 }
 
 // check compares what users see, and the copies, with what there should be.
-func (g *grower) check() {
+func (g *converter) check() {
 	g.t.Helper()
 	got, want := map[string]string{}, map[string]string{}
 	it := g.node.Store().IterAt(nil, nil, int64(g.now))
@@ -219,7 +219,7 @@ func (g *grower) check() {
 	}
 }
 
-func (g *grower) copies() map[string]string {
+func (g *converter) copies() map[string]string {
 	copies := map[string]string{}
 	lower, upper := replica.ObjectKeys()
 	it := g.db.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})
@@ -237,12 +237,12 @@ func (g *grower) copies() map[string]string {
 	return copies
 }
 
-// TestNodeGrowsAmidWritesAndPowerCuts: whenever a growing node is stopped, there is a copy of each
+// TestConversionAmidWritesAndPowerCuts: whenever a converting node is stopped, there is a copy of each
 // pair up to the cursor and of no other; at the end a cluster has all that the node had.
-func TestNodeGrowsAmidWritesAndPowerCuts(t *testing.T) {
+func TestConversionAmidWritesAndPowerCuts(t *testing.T) {
 	testform.Slow(t)
 	for seed := range uint64(12) {
-		g := &grower{t: t, rng: rand.New(rand.NewPCG(seed, 9)), disk: vfs.NewMem(), want: map[string]string{}}
+		g := &converter{t: t, rng: rand.New(rand.NewPCG(seed, 9)), disk: vfs.NewMem(), want: map[string]string{}}
 		g.open()
 		for range 900 {
 			g.write()
@@ -279,7 +279,7 @@ func TestNodeGrowsAmidWritesAndPowerCuts(t *testing.T) {
 }
 
 // goBack gives the pass up, and begins anew: amid the way back, or when no copy is left.
-func (g *grower) goBack() {
+func (g *converter) goBack() {
 	if err := g.node.Store().AbortConversion(nil); err != nil {
 		g.t.Fatal(err)
 	}
@@ -293,7 +293,7 @@ func (g *grower) goBack() {
 			g.cutPower()
 		}
 		if g.check(); n == 0 {
-			if copies := g.copies(); len(copies) != 0 || g.node.GrowsInto() != "" {
+			if copies := g.copies(); len(copies) != 0 || g.node.MemberID() != "" {
 				g.t.Fatalf("the node still has %d copies of what it gave up", len(copies))
 			}
 		}
@@ -304,7 +304,7 @@ func (g *grower) goBack() {
 }
 
 // join has the node go on in a cluster.
-func (g *grower) join(seed uint64) {
+func (g *converter) join(seed uint64) {
 	place, err := ring.NewPlacement(1, []ring.Member{{ID: "n1", Addr: "127.0.0.1:1"}}, 1)
 	if err != nil {
 		g.t.Fatal(err)
@@ -352,9 +352,9 @@ func (g *grower) join(seed uint64) {
 	}
 }
 
-// TestNodeGrowsWhileNobodyWrites: it has more data than a memtable, and makes the next one itself.
-func TestNodeGrowsWhileNobodyWrites(t *testing.T) {
-	g := &grower{t: t, rng: rand.New(rand.NewPCG(1, 9)), disk: vfs.NewMem(), want: map[string]string{}}
+// TestConversionOfAnIdleNode: it has more data than a memtable, and makes the next one itself.
+func TestConversionOfAnIdleNode(t *testing.T) {
+	g := &converter{t: t, rng: rand.New(rand.NewPCG(1, 9)), disk: vfs.NewMem(), want: map[string]string{}}
 	g.open()
 	defer func() { _ = g.db.Close() }()
 	for range 4000 {
@@ -365,16 +365,16 @@ func TestNodeGrowsWhileNobodyWrites(t *testing.T) {
 	}
 	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
 	defer stop()
-	if isGrown, err := g.node.Store().Convert(ctx); err != nil || !isGrown {
-		t.Fatal(isGrown, err)
+	if isCopied, err := g.node.Store().Convert(ctx); err != nil || !isCopied {
+		t.Fatal(isCopied, err)
 	}
 	g.check()
 }
 
-// TestExpiredLockHindersNoGrowth: its bytes are still there, and so is its copy. The node took the
+// TestExpiredLockHindersNoConversion: its bytes are still there, and so is its copy. The node took the
 // bucket for empty, founded a cluster where that is linearizable, and did not start on its own data.
-func TestExpiredLockHindersNoGrowth(t *testing.T) {
-	g := &grower{t: t, disk: vfs.NewMem()}
+func TestExpiredLockHindersNoConversion(t *testing.T) {
+	g := &converter{t: t, disk: vfs.NewMem()}
 	g.open()
 	defer func() { _ = g.db.Close() }()
 	lock := standalone.ExpiringWrite{Write: wire.Write{Key: []byte(ring.Atomic + "/lock"), Value: []byte("me")},
@@ -389,9 +389,9 @@ func TestExpiredLockHindersNoGrowth(t *testing.T) {
 	g.becomeMember()
 }
 
-// TestPairsThatNoClusterKeeps are named before anything is changed, and refused while a node grows.
+// TestPairsThatNoClusterKeeps are named before anything is changed, and refused during a conversion.
 func TestPairsThatNoClusterKeeps(t *testing.T) {
-	g := &grower{t: t, disk: vfs.NewMem()}
+	g := &converter{t: t, disk: vfs.NewMem()}
 	g.open()
 	defer func() { _ = g.db.Close() }()
 	put := func(key string, bytes int) error {
@@ -409,7 +409,7 @@ func TestPairsThatNoClusterKeeps(t *testing.T) {
 		t.Fatalf("told: %v", large)
 	}
 	if err := errors.Join(put("large", lsm.MaxValueBytes), put("large", 1), put(long, 1)); err != nil {
-		t.Fatalf("a node that does not grow takes them: %v", err)
+		t.Fatalf("a node that is not converting takes them: %v", err)
 	}
 	if err := g.node.Store().Apply(deleteOf(long), lsm.Sync); err != nil {
 		t.Fatal(err)
@@ -420,7 +420,7 @@ func TestPairsThatNoClusterKeeps(t *testing.T) {
 	_, isKey := errors.AsType[*lsm.KeySizeError](put(long, 1))
 	_, isValue := errors.AsType[*lsm.ValueSizeError](put("large", lsm.MaxValueBytes))
 	if !isKey || !isValue {
-		t.Errorf("a growing node takes pairs that it could not keep")
+		t.Errorf("a converting node takes pairs that it could not keep")
 	}
 }
 
@@ -430,10 +430,10 @@ func deleteOf(key string) *lsm.Batch {
 	return &b
 }
 
-// TestNodeGrowsOnlyWithRoom: the pass begins only if the disk has room for the copies, stops before
+// TestConversionNeedsFreeSpace: the pass begins only if the disk has space for the copies, stops before
 // that is full, and can then be given up: the node is as before.
-func TestNodeGrowsOnlyWithRoom(t *testing.T) {
-	g := &grower{t: t, rng: rand.New(rand.NewPCG(2, 9)), disk: vfs.NewMem(), want: map[string]string{}}
+func TestConversionNeedsFreeSpace(t *testing.T) {
+	g := &converter{t: t, rng: rand.New(rand.NewPCG(2, 9)), disk: vfs.NewMem(), want: map[string]string{}}
 	g.open()
 	defer func() { _ = g.db.Close() }()
 	free := int64(standalone.SpareDiskBytes)
@@ -446,11 +446,11 @@ func TestNodeGrowsOnlyWithRoom(t *testing.T) {
 		_, err := client.Convert(t.Context(), "n1", onlyPlan)
 		_, isRefused := errors.AsType[*ring.ChangeError](err)
 		if !isRefused || !strings.Contains(err.Error(), "MB of free disk space; only 250 MB") {
-			t.Fatalf("a disk without room: %v", err)
+			t.Fatalf("a disk without space: %v", err)
 		}
 	}
 	if err := client.AbortConversion(t.Context(), false); err == nil {
-		t.Fatal("a node that does not grow was told to stop that")
+		t.Fatal("a node that is not converting was told to stop that")
 	}
 	free *= 2
 	if _, err := client.Convert(t.Context(), "n1", false); err != nil {
@@ -460,7 +460,7 @@ func TestNodeGrowsOnlyWithRoom(t *testing.T) {
 		t.Fatal(err)
 	}
 	free = standalone.SpareDiskBytes - 1
-	if _, isFull := errors.AsType[*standalone.SpaceError](g.node.Grow(t.Context())); !isFull {
+	if _, isFull := errors.AsType[*standalone.SpaceError](g.node.Convert(t.Context())); !isFull {
 		t.Fatal("the pass fills the disk")
 	}
 	if got, err := client.Convert(t.Context(), "n1", true); err != nil || !got.IsConverting || got.Waits == "" {
@@ -470,24 +470,24 @@ func TestNodeGrowsOnlyWithRoom(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := client.Put(t.Context(), []byte("large"), make([]byte, lsm.MaxValueBytes), lsm.NoSync); err != nil {
-		t.Fatalf("a node by itself takes what it took before: %v", err)
+		t.Fatalf("a standalone node takes what it took before: %v", err)
 	}
 	g.want["large"] = string(make([]byte, lsm.MaxValueBytes))
-	if isGrown, err := g.node.Store().Convert(t.Context()); isGrown || err != nil {
-		t.Fatal(isGrown, err)
+	if isCopied, err := g.node.Store().Convert(t.Context()); isCopied || err != nil {
+		t.Fatal(isCopied, err)
 	}
 	if g.check(); len(g.copies()) != 0 {
 		t.Error("copies are left")
 	}
 	if _, err := g.db.Get(standalone.ConversionKey); !errors.Is(err, lsm.ErrNotFound) {
-		t.Error("the database still says that it grows")
+		t.Error("the database still records a conversion")
 	}
 }
 
-// TestUnreadableGrowthIsLeftAsItIs: a record that a later version has written says which copies
+// TestUnreadableConversionIsLeftAsItIs: a record that a later version has written says which copies
 // there are. Whoever started or stopped the pass wrote another one over it.
-func TestUnreadableGrowthIsLeftAsItIs(t *testing.T) {
-	g := &grower{t: t, rng: rand.New(rand.NewPCG(2, 9)), disk: vfs.NewMem(), want: map[string]string{}}
+func TestUnreadableConversionIsLeftAsItIs(t *testing.T) {
+	g := &converter{t: t, rng: rand.New(rand.NewPCG(2, 9)), disk: vfs.NewMem(), want: map[string]string{}}
 	g.open()
 	defer func() { _ = g.db.Close() }()
 	record := []byte("\x02n1\x09\x01k")
@@ -504,9 +504,9 @@ func TestUnreadableGrowthIsLeftAsItIs(t *testing.T) {
 }
 
 // A salvage without the manifest knows of no deleted range, so the pairs from before are back. The
-// database was then taken for that of a node by itself, whose users would have seen its records.
-func TestGrownNodeIsRecognizedAfterASalvage(t *testing.T) {
-	g := &grower{t: t, disk: vfs.NewMem()}
+// database was then taken for that of a standalone node, whose users would have seen its records.
+func TestConvertedNodeIsRecognizedAfterASalvage(t *testing.T) {
+	g := &converter{t: t, disk: vfs.NewMem()}
 	g.open()
 	defer g.db.Close()
 	pairs := []client.Pair{{Key: []byte("k"), Value: []byte("v")}}

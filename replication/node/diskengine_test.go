@@ -24,7 +24,7 @@ func TestFullStandaloneNodeCanBeEmptied(t *testing.T) {
 	open := func() {
 		db, err := lsm.Open("data", options)
 		if err == nil {
-			err = FoundAlone(db)
+			err = InitStandalone(db)
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -82,7 +82,7 @@ func TestDeletingHalfOfTheSmallKeysFreesAStandaloneNode(t *testing.T) {
 	disk.SetCapacity(3 << 20)
 	db, err := lsm.Open("data", lsm.Options{FS: disk, Ballast: true})
 	if err == nil {
-		err = FoundAlone(db)
+		err = InitStandalone(db)
 	}
 	if err != nil {
 		t.Fatal(err)

@@ -10,9 +10,9 @@ import (
 	"kvd/replication/internal/member/replica"
 )
 
-// EmptyExpired purges expired values and old entries of the change feed to reclaim their disk
+// PurgeExpired purges expired values and old entries of the change feed to reclaim their disk
 // space, and reports expiries to watchers, until ctx is done.
-func (n *Node) EmptyExpired(ctx context.Context) {
+func (n *Node) PurgeExpired(ctx context.Context) {
 	if !n.store.HasObjectLayout() {
 		return
 	}

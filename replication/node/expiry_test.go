@@ -18,12 +18,12 @@ import (
 // minutes.
 func TestStandaloneNodePurgesExpiredValues(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := &grower{t: t, disk: vfs.NewMem()}
+		g := &converter{t: t, disk: vfs.NewMem()}
 		g.open()
 		ctx, stop := context.WithCancel(t.Context())
 		ended := make(chan bool)
 		go func() {
-			g.node.EmptyExpired(ctx)
+			g.node.PurgeExpired(ctx)
 			close(ended)
 		}()
 		var writes []standalone.ExpiringWrite

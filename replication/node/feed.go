@@ -9,8 +9,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file passes the requests of watchers to the store of a standalone node, or to the core of a
-// cluster member. A waiting request must not delay a shutdown, so it ends when the node drains.
+// This file passes the requests of watchers to the store of a standalone node. A waiting request
+// must not delay a shutdown, so it ends when the node drains.
 //
 // A watcher is a client that follows the change feed. It reads the journal, which is the stored log
 // of changes, with a KindJournal, and waits for new entries with a KindAwait.

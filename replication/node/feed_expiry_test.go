@@ -16,7 +16,7 @@ func TestStandaloneWatcherHearsOfExpiry(t *testing.T) {
 			r := newRuleTest(t, 1)
 			r.must(r.set("app", rule))
 			ctx, stop := context.WithCancel(t.Context())
-			go r.node.EmptyExpired(ctx)
+			go r.node.PurgeExpired(ctx)
 			synctest.Wait()
 			put := func(key string, ttl time.Duration) time.Time {
 				r.must(r.c.Put(t.Context(), []byte(key), []byte("v"), client.WriteOptions{TTL: ttl}))
@@ -46,7 +46,7 @@ func TestStandaloneWatcherHearsOfExpiry(t *testing.T) {
 			stop()
 			synctest.Wait()
 			r.restart()
-			go r.node.EmptyExpired(t.Context())
+			go r.node.PurgeExpired(t.Context())
 			time.Sleep(2 * time.Second)
 			wantExpiry("app/restart", beforeRestart)
 		})

@@ -85,7 +85,7 @@ func TestStandaloneFeedRecordsOtherWays(t *testing.T) {
 
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
-		go r.node.EmptyExpired(ctx)
+		go r.node.PurgeExpired(ctx)
 		r.must(r.c.Put(ctx, []byte("app/brief"), []byte("v"), client.WriteOptions{TTL: time.Minute}))
 		for i := 0; i == 0 || f.Values["app/brief"] != ""; i++ {
 			if f.Step(r.c, time.Minute); i > 30 {

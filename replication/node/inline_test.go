@@ -58,7 +58,7 @@ func TestInlineRequestsMatchCall(t *testing.T) {
 		{wire.Op{Kind: wire.KindWrite, Key: key, Level: 2}, false},
 		{wire.Op{Kind: wire.KindRead}, false},
 	}
-	for layout, begin := range map[string]func(*lsm.DB) error{"objects": FoundAlone, "plain": ClaimAlone} {
+	for layout, begin := range map[string]func(*lsm.DB) error{"objects": InitStandalone, "plain": ClaimStandalone} {
 		_, node, _ := testnode.NewWith(t, begin)
 		_, reference, _ := testnode.NewWith(t, begin)
 		for i, step := range steps {
@@ -87,7 +87,7 @@ func TestInlineRequestsReportOnlyDurableData(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { _ = db.Close() })
-		if err := FoundAlone(db); err != nil {
+		if err := InitStandalone(db); err != nil {
 			t.Fatal(err)
 		}
 		return New(db, Options{})
@@ -116,7 +116,7 @@ func TestInlineRequestsReportOnlyDurableData(t *testing.T) {
 }
 
 func TestInlineWriteWaitsOnlyForItsDurability(t *testing.T) {
-	_, node, _ := testnode.NewWith(t, FoundAlone)
+	_, node, _ := testnode.NewWith(t, InitStandalone)
 	for _, d := range []lsm.Durability{lsm.NoSync, lsm.Async, lsm.Sync} {
 		op := wire.Op{Kind: wire.KindWrite, Epoch: 1 << 20, Strict: true, Level: 1, Key: []byte("k"), Durability: d}
 		_, isImmediate := node.TryCall(op.Encode(), nil)
@@ -128,7 +128,7 @@ func TestInlineWriteWaitsOnlyForItsDurability(t *testing.T) {
 }
 
 func TestDrainingNodeServesNothingInline(t *testing.T) {
-	_, node, _ := testnode.NewWith(t, FoundAlone)
+	_, node, _ := testnode.NewWith(t, InitStandalone)
 	node.Drain()
 	for _, kind := range []wire.Kind{wire.KindRead, wire.KindWrite} {
 		if _, ok := serveInline(t, node, wire.Op{Kind: kind, Key: []byte("k")}); ok {

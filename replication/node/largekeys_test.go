@@ -39,9 +39,9 @@ func TestEveryRequestPathReportsLargeKeys(t *testing.T) {
 		_, err := wire.DecodeResponse(resp)
 		do("{x}written", err)
 	}
-	do("atomic/turn", node.Update(t.Context(), func(turn localtxn.Txn) error {
-		turn.Put([]byte(ring.Atomic+"/turn"), value, 0)
+	do("atomic/turn", node.Update(t.Context(), func(txn localtxn.Txn) error {
+		txn.Put([]byte(ring.Atomic+"/turn"), value, 0)
 		return nil
 	}))
-	do("atomic/turn", node.View(func(turn localtxn.Txn) { turn.Get([]byte(ring.Atomic + "/turn")) }))
+	do("atomic/turn", node.View(func(txn localtxn.Txn) { txn.Get([]byte(ring.Atomic + "/turn")) }))
 }

@@ -18,7 +18,7 @@ import (
 
 func TestStandaloneMultiKeyWriteIsInDoubtAfterAFailedSync(t *testing.T) {
 	var isBroken atomic.Bool
-	g := &grower{t: t, fsys: vfs.NewFault(vfs.NewMem(), func(op vfs.Op) error {
+	g := &converter{t: t, fsys: vfs.NewFault(vfs.NewMem(), func(op vfs.Op) error {
 		if isBroken.Load() && op.Kind == vfs.OpSync {
 			return syscall.EIO
 		}
@@ -49,7 +49,7 @@ func TestStandaloneMultiKeyWriteIsInDoubtAfterAFailedSync(t *testing.T) {
 
 func TestStandaloneMultiKeyWriteTakesOneSyncAndSurvivesACrash(t *testing.T) {
 	disk := vfs.NewMem()
-	g := &grower{t: t, disk: disk}
+	g := &converter{t: t, disk: disk}
 	g.open()
 	c := client.NewClusterClient([]string{"here"}, func(string) (client.Caller, error) {
 		return &testnode.Direct{Node: g.node}, nil

@@ -72,8 +72,8 @@ type Backups interface {
 //
 // A Node serves two families of requests. The basic requests (wire.Request), such as get and put,
 // know nothing of clusters. The cluster requests (wire.Op) have consistency levels and causal
-// contexts. A standalone node serves both. The Node of a [Cluster] serves only what involves no
-// other member.
+// contexts. A standalone node serves both. The Node of a cluster member serves only what involves
+// no other member.
 //
 // The node does not own the database. The caller closes it after the transport has finished its
 // last request.
@@ -304,9 +304,9 @@ func (n *Node) readPage(ctx context.Context, newIter iterFunc, r *wire.Request, 
 		entries = min(entries, r.Entries)
 	}
 
-	room := wire.MaxPageBytes
+	maxBytes := wire.MaxPageBytes
 	if r.Bytes > 0 && r.Bytes < wire.MaxPageBytes {
-		room = int(r.Bytes)
+		maxBytes = int(r.Bytes)
 	}
 
 	it := newIter(EngineBound(r.Lower), EngineBound(r.Upper))
@@ -319,7 +319,7 @@ func (n *Node) readPage(ctx context.Context, newIter iterFunc, r *wire.Request, 
 		}
 
 		used := len(dst) - start
-		if entries == 0 || (used > 0 && used+size > room) {
+		if entries == 0 || (used > 0 && used+size > maxBytes) {
 			next = it.Key()
 			break
 		}
@@ -438,11 +438,11 @@ func (n *Node) Health() *stats.NodeHealth {
 
 // EstimateKeys estimates the number of keys on a standalone node without reading from disk. The
 // limits of [kvd/lsm.DB.EstimateKeys] apply, and the expiry index can make a key with a TTL count
-// twice. For a cluster member, use the Objects field of [Cluster.Ring] instead.
+// twice. For a cluster member, use the Objects field of its ring instead.
 func (n *Node) EstimateKeys() uint64 { return n.store.EstimateKeys() }
 
 // Checkpoint writes a checkpoint of the database to dir; see [lsm.DB.Checkpoint]. The copy records
-// whether it belongs to a standalone node or to a member, as [ClaimAlone] requires.
+// whether it belongs to a standalone node or to a member, as [ClaimStandalone] requires.
 func (n *Node) Checkpoint(dir string) error {
 	return n.CheckpointContext(context.Background(), dir)
 }
@@ -451,7 +451,7 @@ func (n *Node) Checkpoint(dir string) error {
 // [lsm.DB.CheckpointContext].
 func (n *Node) CheckpointContext(ctx context.Context, dir string) error {
 	if n.member == nil {
-		err := ClaimAlone(n.db)
+		err := ClaimStandalone(n.db)
 		if _, isOwned := errors.AsType[*ring.OwnedError](err); err != nil && !isOwned {
 			return err
 		}

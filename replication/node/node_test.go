@@ -101,7 +101,7 @@ func TestErrorsComeThroughTyped(t *testing.T) {
 	out, _ := d.Call(ctx, r.AppendTo(nil), nil)
 	_, err := wire.DecodeResponse(out)
 	if e, ok := errors.AsType[*lsm.KeySizeError](err); !ok || e.Bytes != len(long) {
-		t.Errorf("the node answers a long key with % x", out)
+		t.Errorf("the node responds to a long key with % x", out)
 	}
 	var b lsm.Batch
 	for i := range 3 {
@@ -114,7 +114,7 @@ func TestErrorsComeThroughTyped(t *testing.T) {
 	d.Fail = testnode.ErrLost
 	if err := c.Put(ctx, []byte("k"), nil, lsm.Sync); !errors.Is(err, wire.ErrInDoubt) ||
 		!errors.Is(err, testnode.ErrLost) {
-		t.Errorf("a write without an answer: %v", err)
+		t.Errorf("a write without a response: %v", err)
 	}
 	d.Fail = errors.New("never sent")
 	if err := c.Put(ctx, []byte("k"), nil, lsm.Sync); errors.Is(err, wire.ErrInDoubt) {
@@ -218,7 +218,7 @@ func TestScanModel(t *testing.T) {
 }
 
 func TestHotPathsDoNotAllocate(t *testing.T) {
-	for layout, begin := range map[string]func(*lsm.DB) error{"objects": FoundAlone, "plain": ClaimAlone} {
+	for layout, begin := range map[string]func(*lsm.DB) error{"objects": InitStandalone, "plain": ClaimStandalone} {
 		t.Run(layout, func(t *testing.T) { checkAllocations(t, begin) })
 	}
 }

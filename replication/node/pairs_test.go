@@ -23,7 +23,7 @@ func TestStandaloneLayouts(t *testing.T) {
 		if err == nil && layout == "plain" {
 			err = db.Put([]byte("a"), []byte("\x001"), lsm.Sync)
 		}
-		if err = errors.Join(err, FoundAlone(db), ClaimAlone(db)); err != nil {
+		if err = errors.Join(err, InitStandalone(db), ClaimStandalone(db)); err != nil {
 			t.Fatal(err)
 		}
 		pairs := standalone.Open(db, standalone.Options{})
@@ -54,7 +54,7 @@ func TestStandaloneLayouts(t *testing.T) {
 		}
 
 		// A salvage without a manifest loses the application ID.
-		if err := errors.Join(db.Hooks().SetApplicationID(0), RecognizeObjects(db), ClaimAlone(db)); err != nil {
+		if err := errors.Join(db.Hooks().SetApplicationID(0), RecognizeObjects(db), ClaimStandalone(db)); err != nil {
 			t.Fatal(err)
 		}
 		if standalone.Open(db, standalone.Options{}).HasObjectLayout() != (layout == "objects") {
@@ -87,7 +87,7 @@ func readFile(t *testing.T, disk *vfs.Mem, name string) string {
 // A database that is being converted, or has just been, is recognized by its entries after it has lost
 // its manifest. In the plain layout, users would see internal records and each pair twice.
 func TestConversionSurvivesLostManifest(t *testing.T) {
-	g := &grower{t: t, rng: rand.New(rand.NewPCG(3, 9)), disk: vfs.NewMem(), want: map[string]string{}}
+	g := &converter{t: t, rng: rand.New(rand.NewPCG(3, 9)), disk: vfs.NewMem(), want: map[string]string{}}
 	g.open()
 	defer func() { _ = g.db.Close() }()
 	for range 200 {

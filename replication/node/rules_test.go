@@ -28,12 +28,12 @@ import (
 
 // ruleTest is a standalone node on a disk that can lose power, with a client.
 type ruleTest struct {
-	*grower
+	*converter
 	c *client.ClusterClient
 }
 
 func newRuleTest(t *testing.T, seed uint64) *ruleTest {
-	r := &ruleTest{grower: &grower{t: t, rng: rand.New(rand.NewPCG(seed, 1)), disk: vfs.NewMem()}}
+	r := &ruleTest{converter: &converter{t: t, rng: rand.New(rand.NewPCG(seed, 1)), disk: vfs.NewMem()}}
 	r.open()
 	r.connect()
 	return r
@@ -110,7 +110,7 @@ func TestStandaloneNodeValidatesRules(t *testing.T) {
 	r.must(r.set("c", "lww"))
 	r.restart()
 	r.wantRules("=linearizable,atomic=linearizable,c=lww")
-	if id := r.node.GrowsInto(); id != "" {
+	if id := r.node.MemberID(); id != "" {
 		t.Errorf("the rules were taken for a conversion to %s", id)
 	}
 	r.must(r.set("", "siblings"))
@@ -202,7 +202,7 @@ func TestRuleChangeExcludesWrites(t *testing.T) {
 // TestRuleIsNotAcknowledgedWithoutSync checks that a failed sync fails the change, and also a retry.
 func TestRuleIsNotAcknowledgedWithoutSync(t *testing.T) {
 	var isBroken atomic.Bool
-	r := &ruleTest{grower: &grower{t: t, disk: vfs.NewMem()}}
+	r := &ruleTest{converter: &converter{t: t, disk: vfs.NewMem()}}
 	r.fsys = vfs.NewFault(r.disk, func(op vfs.Op) error {
 		if isBroken.Load() && op.Kind == vfs.OpSync {
 			return syscall.EIO
@@ -286,7 +286,7 @@ func TestPlainLayoutHasNoRules(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := &ruleTest{grower: &grower{t: t, db: db, node: New(db, Options{})}}
+	r := &ruleTest{converter: &converter{t: t, db: db, node: New(db, Options{})}}
 	r.connect()
 	r.put("atomic/k")
 	if m, err := r.c.MembersOrSelf(t.Context(), nil, false); err != nil || !m.LegacyLayout || m.Buckets != "" {
@@ -388,7 +388,7 @@ func TestRuleIsRefusedOnceATopologyIsStored(t *testing.T) {
 func TestRuleChangeDoesNotBlockRequests(t *testing.T) {
 	var isSlow atomic.Bool
 	syncing, resume := make(chan struct{}), make(chan struct{})
-	r := &ruleTest{grower: &grower{t: t, disk: vfs.NewMem()}}
+	r := &ruleTest{converter: &converter{t: t, disk: vfs.NewMem()}}
 	r.fsys = vfs.NewFault(r.disk, func(op vfs.Op) error {
 		if op.Kind == vfs.OpSync && isSlow.Swap(false) {
 			close(syncing)

@@ -301,7 +301,7 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 	return append(append(dst, byte(wire.StatusOK)), text...)
 }
 
-// Buckets calls [Pairs.Buckets] on the database of a standalone node.
+// Buckets returns the bucket rules of a standalone node. The plain layout has none.
 func (n *Node) Buckets() (ring.Rules, error) { return n.store.Rules() }
 
 // PutAll writes pairs atomically, replacing any existing values. It does not accept a causal

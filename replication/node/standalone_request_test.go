@@ -16,8 +16,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// TestProgramOfAClusterMeetsANodeByItself: values, their ends and contexts are as in a cluster.
-func TestProgramOfAClusterMeetsANodeByItself(t *testing.T) {
+// TestClusterClientWorksWithAStandaloneNode: values, their ends and contexts are as in a cluster.
+func TestClusterClientWorksWithAStandaloneNode(t *testing.T) {
 	c, node := testnode.Connect(t)
 	ctx, key := t.Context(), []byte("cart")
 	none, err := c.Get(ctx, key, client.ReadOptions{})
@@ -89,8 +89,8 @@ func TestProgramOfAClusterMeetsANodeByItself(t *testing.T) {
 	// What only a cluster has.
 	_, noRing := c.Ring(ctx)
 	_, paused := c.MembersOrSelf(ctx, &ring.Change{Do: ring.Pause}, false)
-	_, grown := c.MembersOrSelf(ctx, &ring.Change{Do: ring.Convert, Node: "n1"}, false)
-	for _, err := range []error{noRing, paused, grown} {
+	_, converted := c.MembersOrSelf(ctx, &ring.Change{Do: ring.Convert, Node: "n1"}, false)
+	for _, err := range []error{noRing, paused, converted} {
 		if !errors.Is(err, client.ErrNoCluster) {
 			t.Errorf("%v", err)
 		}
@@ -140,9 +140,9 @@ func testExpiredValueIsGoneForAll(t *testing.T) {
 	}
 }
 
-// TestManyPairsAtANodeByItself end when they say, else when the options do, and the errors of a write
+// TestManyPairsAtAStandaloneNode end when they say, else when the options do, and the errors of a write
 // of many are those of a client.
-func TestManyPairsAtANodeByItself(t *testing.T) {
+func TestManyPairsAtAStandaloneNode(t *testing.T) {
 	c, node := testnode.Connect(t)
 	ctx, later := t.Context(), time.UnixMilli(4_000_000_000_000).UTC()
 	pairs := []client.Pair{{Key: []byte("a")}, {Key: []byte("b"), Expires: later}}
@@ -166,7 +166,7 @@ func TestManyPairsAtANodeByItself(t *testing.T) {
 	}
 }
 
-// TestDirectoryOfEndedValues is that of a node by itself while they are there, and free for a node of
+// TestDirectoryOfEndedValues is that of a standalone node while they are there, and free for a node of
 // a cluster when they were deleted.
 func TestDirectoryOfEndedValues(t *testing.T) {
 	c, node := testnode.Connect(t)

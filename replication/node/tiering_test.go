@@ -35,7 +35,7 @@ func (s *hangingStore) ReadAt(ctx context.Context, name string, p []byte, off in
 
 // A standalone node takes every write that does not depend on what was there, whatever its object
 // store does. A request that waited for that had the locks for which all others wait.
-func TestAloneWhileItsObjectStoreHangs(t *testing.T) {
+func TestStandaloneNodeWritesWhileItsObjectStoreHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, err := tier.OpenDir(t.TempDir())
 		if err != nil {
@@ -46,7 +46,7 @@ func TestAloneWhileItsObjectStoreHangs(t *testing.T) {
 			Compaction: compaction.Config{TableBytes: 64 << 10},
 			Tier:       lsm.Tier{Store: store, After: time.Minute, Keep: time.Hour}})
 		if err == nil {
-			err = FoundAlone(db)
+			err = InitStandalone(db)
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -77,9 +77,9 @@ func TestAloneWhileItsObjectStoreHangs(t *testing.T) {
 		}
 		store.hangs = true
 		add := func(i int) error {
-			return node.Update(t.Context(), func(turn localtxn.Txn) error {
-				turn.Put(atomic(i), turn.Get(atomic(i)).Value, 0)
-				return turn.Step()
+			return node.Update(t.Context(), func(txn localtxn.Txn) error {
+				txn.Put(atomic(i), txn.Get(atomic(i)).Value, 0)
+				return txn.Step()
 			})
 		}
 		slow := make(chan error)
@@ -87,10 +87,10 @@ func TestAloneWhileItsObjectStoreHangs(t *testing.T) {
 			func() error { return set(key(1), time.Hour) },
 			func() error { return set(atomic(1), time.Hour) },
 			func() error {
-				return node.Update(t.Context(), func(turn localtxn.Txn) error {
-					turn.Delete(atomic(2))
-					turn.Put(atomic(3), nil, time.Now().Add(time.Hour).UnixMilli())
-					return turn.Step()
+				return node.Update(t.Context(), func(txn localtxn.Txn) error {
+					txn.Delete(atomic(2))
+					txn.Put(atomic(3), nil, time.Now().Add(time.Hour).UnixMilli())
+					return txn.Step()
 				})
 			},
 			func() error {

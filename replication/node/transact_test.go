@@ -22,13 +22,13 @@ import (
 
 // transactor runs transactions on two keys with different tags, in two linearizable buckets.
 type transactor struct {
-	*grower
+	*converter
 	c    *client.ClusterClient
 	a, b []byte
 }
 
 func newTransactor(t *testing.T) *transactor {
-	x := &transactor{grower: &grower{t: t, rng: rand.New(rand.NewPCG(1, 1)), disk: vfs.NewMem()},
+	x := &transactor{converter: &converter{t: t, rng: rand.New(rand.NewPCG(1, 1)), disk: vfs.NewMem()},
 		a: []byte("atomic/a"), b: []byte("pay/b")}
 	x.open()
 	x.connect()

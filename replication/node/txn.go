@@ -85,7 +85,7 @@ func (n *Node) UpdateShared(ctx context.Context,
 
 // checkTransaction returns an error if the node is shutting down, or if its database has the legacy
 // layout. That layout stores bare values without versions, so no bucket can be linearizable; see
-// [Pairs].
+// [kvd/replication.Pairs].
 func (n *Node) checkTransaction() error {
 	if n.draining.Load() {
 		n.Counters.Refused.Add(1)

@@ -26,7 +26,7 @@ func TestTxnsAreIsolated(t *testing.T) {
 	const accounts, each = 20, 100
 	for _, cache := range []int64{-1, 1 << 20} {
 		db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20, CacheBytes: cache})
-		if err := errors.Join(err, FoundAlone(db)); err != nil {
+		if err := errors.Join(err, InitStandalone(db)); err != nil {
 			t.Fatal(err)
 		}
 		defer db.Close()
@@ -137,7 +137,7 @@ func TestTxnSteps(t *testing.T) {
 func TestTxnResultsAreDurable(t *testing.T) {
 	mem := vfs.NewMem()
 	db, err := lsm.Open("/db", lsm.Options{FS: mem})
-	if err := errors.Join(err, FoundAlone(db)); err != nil {
+	if err := errors.Join(err, InitStandalone(db)); err != nil {
 		t.Fatal(err)
 	}
 	defer db.Close()
@@ -213,7 +213,7 @@ func TestTxnIsBounded(t *testing.T) {
 // power failure could undo.
 func TestNonBlockingTxnsDoNotWait(t *testing.T) {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), CacheBytes: -1})
-	if err := errors.Join(err, FoundAlone(db)); err != nil {
+	if err := errors.Join(err, InitStandalone(db)); err != nil {
 		t.Fatal(err)
 	}
 	defer db.Close()

@@ -14,7 +14,7 @@ import (
 func TestUncachedReadsOfAStandaloneBatchOverlap(t *testing.T) {
 	disk := testnode.NewColdDisk()
 	db := testnode.OpenDB(t, "data", lsm.Options{FS: disk})
-	if err := FoundAlone(db); err != nil {
+	if err := InitStandalone(db); err != nil {
 		t.Fatal(err)
 	}
 	node := New(db, Options{})

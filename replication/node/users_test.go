@@ -31,7 +31,7 @@ func openWithUsers(t *testing.T, fsys vfs.FS, dir string) (*lsm.DB, *Node) {
 	db, err := lsm.Open(dir, lsm.Options{FS: fsys, MemtableBytes: 128 << 10})
 	if err == nil {
 		t.Cleanup(func() { _ = db.Close() })
-		err = errors.Join(FoundAlone(db), ClaimAlone(db))
+		err = errors.Join(InitStandalone(db), ClaimStandalone(db))
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -102,7 +102,7 @@ func TestUsersSurviveCheckpointAndConversion(t *testing.T) {
 	if err := node.Store().StartConversion(t.Context(), "n1", nil); err != nil {
 		t.Fatal(err)
 	}
-	(&grower{t: t, db: db, node: node}).becomeMember()
+	(&converter{t: t, db: db, node: node}).becomeMember()
 	c := testcluster.On(t, db, cluster.Options{Node: Options{Guard: node.Guard()}})
 	expectProtected(t, "after the conversion", node.Guard(), token)
 	stop := c.RunUntilEnd(t)

@@ -30,7 +30,7 @@ import (
 func TestVersionsIncreaseAcrossConversion(t *testing.T) {
 	testform.Slow(t)
 	for seed := range uint64(8) {
-		g := &grower{t: t, rng: rand.New(rand.NewPCG(seed, 9)), disk: vfs.NewMem()}
+		g := &converter{t: t, rng: rand.New(rand.NewPCG(seed, 9)), disk: vfs.NewMem()}
 		g.open()
 		const keys = 5
 		var sums [keys]int64
@@ -76,16 +76,16 @@ func TestVersionsIncreaseAcrossConversion(t *testing.T) {
 				}
 			}
 		}
-		alone := func() *client.ClusterClient {
+		connect := func() *client.ClusterClient {
 			here := func(string) (client.Caller, error) { return &testnode.Direct{Node: g.node}, nil }
 			return client.NewClusterClient([]string{"here"}, here, wire.ErrInDoubt)
 		}
-		c := alone()
+		c := connect()
 		for round := range 60 {
 			step(c)
 			if g.rng.IntN(6) == 0 {
 				g.cutPower()
-				c = alone()
+				c = connect()
 			}
 			if round == 30 {
 				if err := g.node.Store().StartConversion(t.Context(), "n1", nil); err != nil {
@@ -117,7 +117,7 @@ func TestVersionsIncreaseAcrossConversion(t *testing.T) {
 // An earlier release began the conversion and copied the keys under atomic/ as ordinary objects. They
 // are copied again as Paxos records.
 func TestConversionRecopiesLegacyVersionedKeys(t *testing.T) {
-	g := &grower{t: t, disk: vfs.NewMem()}
+	g := &converter{t: t, disk: vfs.NewMem()}
 	g.open()
 	defer func() { _ = g.db.Close() }()
 	key := []byte("atomic/k")
@@ -203,7 +203,7 @@ func TestVersionsIncreaseAfterSalvage(t *testing.T) {
 // Durable versioned keys remain readable after a sync has failed.
 func TestOldVersionsAreReadAfterAFailedSync(t *testing.T) {
 	var isBroken atomic.Bool
-	g := &grower{t: t, disk: vfs.NewMem()}
+	g := &converter{t: t, disk: vfs.NewMem()}
 	g.fsys = vfs.NewFault(g.disk, func(o vfs.Op) error {
 		if isBroken.Load() && o.Kind == vfs.OpSync {
 			return syscall.EIO

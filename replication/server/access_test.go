@@ -235,7 +235,7 @@ func (d *deployment) connect(t *testing.T, token string) *netquic.Client {
 }
 
 func (d *deployment) dial(t *testing.T, token string) (*client.ClusterClient, error) {
-	cfg := connect.Config{Addrs: []string{d.nodes[0].Addr()}, TLSDir: d.tls, Token: token, Timeout: patience}
+	cfg := connect.Config{Addrs: []string{d.nodes[0].Addr()}, TLSDir: d.tls, Token: token, Timeout: hangTimeout}
 	if d.tls == "" {
 		cfg.Pin = d.nodes[0].current.Load().Pin.String()
 	}
@@ -510,13 +510,13 @@ func TestOperatorToken(t *testing.T) {
 	}
 }
 
-// patience is the limit for something that should take milliseconds.
-const patience = time.Minute
+// hangTimeout is the limit for something that should take milliseconds.
+const hangTimeout = time.Minute
 
 func await(t *testing.T, what string, isDone func() bool) {
 	t.Helper()
 	for began := time.Now(); !isDone(); time.Sleep(time.Millisecond) {
-		if time.Since(began) > patience {
+		if time.Since(began) > hangTimeout {
 			t.Fatalf("timed out waiting for %s", what)
 		}
 	}

@@ -72,9 +72,9 @@ func isAllowedEntry(e fs.DirEntry) bool {
 }
 
 // reclaimStandalone marks the database as that of a standalone node again, which is required before
-// it is closed; see node.ClaimAlone. A read-only database is left unchanged.
+// it is closed; see node.ClaimStandalone. A read-only database is left unchanged.
 func reclaimStandalone(db *lsm.DB) error {
-	err := node.ClaimAlone(db)
+	err := node.ClaimStandalone(db)
 	if errors.Is(err, lsm.ErrReadOnly) {
 		return nil
 	}
@@ -136,8 +136,7 @@ func (s *settings) claimDatabase(db *lsm.DB) error {
 	if s.inCluster() {
 		return nil
 	}
-	// FoundAlone initializes an empty database, and ClaimAlone marks it as a standalone node's.
-	return errors.Join(node.FoundAlone(db), node.ClaimAlone(db))
+	return errors.Join(node.InitStandalone(db), node.ClaimStandalone(db))
 }
 
 // isStandalone reports whether db holds the data of a standalone node. Cluster certificates can
@@ -148,8 +147,8 @@ func isStandalone(db *lsm.DB) bool {
 		return false
 	}
 	pairs := replication.PairsOf(db)
-	// The data is a standalone node's if it has a key or a conversion in progress (GrowsInto).
+	// The data is a standalone node's if it has a key or a conversion in progress (MemberID).
 	// Unreadable data counts as a key.
 	last, err := pairs.Last()
-	return err != nil || last != nil || pairs.GrowsInto() != ""
+	return err != nil || last != nil || pairs.MemberID() != ""
 }

@@ -28,7 +28,7 @@ type MemoryPlan struct {
 	Cache    int64 // the block cache
 	Engine   int64 // all memtables and the block cache, which are outside the Go heap
 	Indexes  int64 // the filters and indexes of SSTables
-	// Requests is the budget for the requests and responses of all protocols. It leaves room for
+	// Requests is the budget for the requests and responses of all protocols. It leaves space for
 	// garbage, connections, compactions, and the filters and indexes of SSTables.
 	Requests int64
 }

@@ -11,9 +11,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// outgrownList bootstraps n0 to n2 from a member list, lets n3 and n4 join, and stops the listed
+// outdatedList bootstraps n0 to n2 from a member list, lets n3 and n4 join, and stops the listed
 // nodes. It returns the two that are running.
-func outgrownList(t *testing.T) (p *podSet, joined []*testPod) {
+func outdatedList(t *testing.T) (p *podSet, joined []*testPod) {
 	p = newPodSet(t, 3)
 	list := p.template.Cluster
 	p.template.Join = ""
@@ -42,7 +42,7 @@ func outgrownList(t *testing.T) (p *podSet, joined []*testPod) {
 func TestOutdatedListRejoinsWhenAMemberCalls(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	p, _ := outgrownList(t)
+	p, _ := outdatedList(t)
 	p.wipe(0)
 	p.wipe(1)
 
@@ -76,14 +76,14 @@ func TestLostMajorityOfVotersDoesNotRejoinByItself(t *testing.T) {
 func TestEmptyNodeRejoinsAfterARestart(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	p, joined := outgrownList(t)
+	p, joined := outdatedList(t)
 	for _, pod := range joined {
 		pod.stop()
 	}
 	p.wipe(0)
-	alone := p.start(0)
-	p.opened(alone)
-	alone.stop()
+	single := p.start(0)
+	p.opened(single)
+	single.stop()
 
 	s := p.opened(p.start(0))
 	p.template.Cluster = ""
@@ -95,7 +95,7 @@ func TestEmptyNodeRejoinsAfterARestart(t *testing.T) {
 func TestClusterIsRebuiltBesideOneOldMember(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	p, joined := outgrownList(t)
+	p, joined := outdatedList(t)
 	joined[1].stop()
 	for i := range p.listed {
 		p.wipe(i)

@@ -151,8 +151,8 @@ func (c *memberStartup) membersAt(ctx context.Context, addr string) (m wire.Clus
 // stale or excluded by a recovery. Topologies are ordered by their generation, which
 // increases with each forced recovery, and then by their epoch.
 func (c *memberStartup) isRemoved(n *servedNode, m *wire.ClusterMembers) bool {
-	line := n.cluster.Line()
-	if m.Generation < line {
+	generation := n.cluster.Generation()
+	if m.Generation < generation {
 		return false
 	}
 	for _, x := range m.Members {
@@ -160,5 +160,5 @@ func (c *memberStartup) isRemoved(n *servedNode, m *wire.ClusterMembers) bool {
 			return x.State == "lost"
 		}
 	}
-	return m.Generation > line || m.Epoch > n.cluster.Ring().Epoch
+	return m.Generation > generation || m.Epoch > n.cluster.Ring().Epoch
 }

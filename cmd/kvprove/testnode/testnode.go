@@ -104,7 +104,7 @@ func (d *Direct) Close() error { return nil }
 // New returns a new standalone node, its client, and the caller between the two.
 func New(t testing.TB) (*client.Client, *node.Node, *Direct) {
 	t.Helper()
-	return NewWith(t, node.FoundAlone)
+	return NewWith(t, node.InitStandalone)
 }
 
 // NewWith is like New, but initializes the database with begin.
@@ -133,7 +133,7 @@ var ErrLost = errors.New("the response was lost")
 // Connect returns a new standalone node, and a ClusterClient of it.
 func Connect(t *testing.T) (*client.ClusterClient, *node.Node) {
 	db := OpenDB(t, "/db", lsm.Options{MemtableBytes: 128 << 10})
-	if err := errors.Join(node.FoundAlone(db), node.ClaimAlone(db)); err != nil {
+	if err := errors.Join(node.InitStandalone(db), node.ClaimStandalone(db)); err != nil {
 		t.Fatal(err)
 	}
 	n := node.New(db, node.Options{})

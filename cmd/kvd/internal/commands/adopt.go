@@ -65,8 +65,8 @@ func adopt(ctx context.Context, env *cli.Env, data, to string) error {
 	}
 	defer old.Close() // it was only read
 
-	// CanGrow means that the directory already has the layout that can be converted to a cluster.
-	if replication.PairsOf(old).CanGrow() {
+	// The directory may already have the layout that can be converted to a cluster.
+	if replication.PairsOf(old).CanConvert() {
 		return cli.Usagef("%s needs no migration; to convert its node to a cluster, run kvd node "+
 			"invite", data)
 	}

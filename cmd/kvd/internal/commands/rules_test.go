@@ -17,7 +17,7 @@ func openStandalone(t *testing.T) *lsm.DB {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = db.Close() })
-	if err := node.FoundAlone(db); err != nil {
+	if err := node.InitStandalone(db); err != nil {
 		t.Fatal(err)
 	}
 	return db

@@ -116,9 +116,9 @@ func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 		err = node.RecognizeObjects(db)
 	}
 
-	// ClaimAlone marks the database as that of a standalone node, and fails if it belongs to a
+	// ClaimStandalone marks the database as that of a standalone node, and fails if it belongs to a
 	// cluster member. The remaining steps apply only to a standalone node.
-	err = errors.Join(err, node.ClaimAlone(db))
+	err = errors.Join(err, node.ClaimStandalone(db))
 	if _, isMember := errors.AsType[*ring.OwnedError](err); isMember {
 		return db.Close()
 	}
@@ -152,13 +152,13 @@ func recoverRecords(r *lsm.SalvageReport, db *lsm.DB) error {
 	}
 
 	// The internal records, which include the rules, sort after all user keys. That applies to the
-	// current layout, which CanGrow identifies; a legacy database has no rules.
+	// current layout, which CanConvert identifies; a legacy database has no rules.
 	userKeysEnd := kv.AppendPrefixEnd(nil, node.EngineKey(db.Hooks().ApplicationID(), nil))
 	reachesRecords := func(l lsm.Loss) bool {
 		return l.To == nil || bytes.Compare(l.To, userKeysEnd) >= 0
 	}
 	if before.String() != after.String() ||
-		(pairs.CanGrow() && slices.ContainsFunc(r.Losses, reachesRecords)) {
+		(pairs.CanConvert() && slices.ContainsFunc(r.Losses, reachesRecords)) {
 		r.Notes = append(r.Notes, kv.CorruptError{File: "bucket rules", Offset: -1, Reason: reason})
 	}
 	return err

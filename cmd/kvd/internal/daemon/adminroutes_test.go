@@ -41,7 +41,7 @@ type adminFixture struct {
 func newAdminFixture(t *testing.T) *adminFixture {
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
 	if err == nil {
-		err = node.FoundAlone(db)
+		err = node.InitStandalone(db)
 	}
 	if err != nil {
 		t.Fatal(err)

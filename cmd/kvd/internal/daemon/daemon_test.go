@@ -68,7 +68,7 @@ func TestStandaloneNodeWarnsOfUnsuitableBucket(t *testing.T) {
 	}{{"atomic", false, false}, {"cache", false, true}, {"atomic", true, false}} {
 		db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem()})
 		if err == nil && !c.isLegacy {
-			err = node.FoundAlone(db)
+			err = node.InitStandalone(db)
 		}
 		if err != nil {
 			t.Fatal(err)

@@ -23,7 +23,7 @@ func TestPageHidesValues(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	if err := node.FoundAlone(db); err != nil {
+	if err := node.InitStandalone(db); err != nil {
 		t.Fatal(err)
 	}
 	log := slog.New(slog.DiscardHandler)
@@ -85,7 +85,7 @@ func TestPageCountsKeysOfStandaloneNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	if err := node.FoundAlone(db); err != nil {
+	if err := node.InitStandalone(db); err != nil {
 		t.Fatal(err)
 	}
 	m := monitorOf(node.New(db, node.Options{}))

@@ -53,7 +53,7 @@ func (s *standalone) open() {
 	if s.db, err = lsm.Open("/db", lsm.Options{FS: fs, MemtableBytes: 64 << 10, CacheBytes: 64 << 10}); err != nil {
 		s.t.Fatal(err)
 	}
-	if err := node.FoundAlone(s.db); err != nil {
+	if err := node.InitStandalone(s.db); err != nil {
 		s.t.Fatal(err)
 	}
 	node := node.New(s.db, node.Options{})

@@ -35,7 +35,7 @@ func startLimited(t *testing.T, fs vfs.FS, o frontend.Options) limited {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := node.FoundAlone(db); err != nil {
+	if err := node.InitStandalone(db); err != nil {
 		t.Fatal(err)
 	}
 	o.Node = node.New(db, node.Options{Memory: o.Memory})

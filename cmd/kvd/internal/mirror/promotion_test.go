@@ -63,7 +63,7 @@ func (p *promotable) start() {
 	}
 	db, err := lsm.Open("/db", engine)
 	p.must(nil, err)
-	p.must(nil, node.FoundAlone(db))
+	p.must(nil, node.InitStandalone(db))
 	p.side, p.stop = sideOf(p.t, node.New(db, node.Options{}).Call), db.Close
 }
 

@@ -79,7 +79,7 @@ func (s *site) recreate(prefix string) {
 	node := storetest.Node(s.t)
 	ctx, stop := context.WithCancel(context.Background())
 	done := make(chan struct{})
-	go func() { node.EmptyExpired(ctx); close(done) }()
+	go func() { node.PurgeExpired(ctx); close(done) }()
 	s.t.Cleanup(func() { stop(); <-done })
 	s.node.Store(node)
 	s.change(ring.Change{Do: ring.Bucket, Bucket: "lww", Rule: "lww"})

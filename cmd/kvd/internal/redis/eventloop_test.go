@@ -23,7 +23,7 @@ import (
 func serveDisk(t *testing.T) (*Server, *lsm.DB) {
 	t.Helper()
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20, CacheBytes: -1})
-	if err := errors.Join(err, node.FoundAlone(db)); err != nil {
+	if err := errors.Join(err, node.InitStandalone(db)); err != nil {
 		t.Fatal(err)
 	}
 	node := node.New(db, node.Options{})

@@ -189,7 +189,7 @@ func serveFromDisk(b *testing.B) *Server {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { _ = db.Close() })
-	if err := node.FoundAlone(db); err != nil {
+	if err := node.InitStandalone(db); err != nil {
 		b.Fatal(err)
 	}
 	return serveNode(b, node.New(db, node.Options{}), Options{})

@@ -65,11 +65,11 @@ func BenchmarkEmpty(b *testing.B) {
 	}
 }
 
-// BenchmarkEmptyAlone is BenchmarkEmpty for a standalone node.
-func BenchmarkEmptyAlone(b *testing.B) {
+// BenchmarkEmptyStandalone is BenchmarkEmpty for a standalone node.
+func BenchmarkEmptyStandalone(b *testing.B) {
 	db, err := lsm.Open(b.TempDir(), lsm.Options{})
 	if err == nil {
-		err = errors.Join(node.FoundAlone(db), node.ClaimAlone(db))
+		err = errors.Join(node.InitStandalone(db), node.ClaimStandalone(db))
 	}
 	if err != nil {
 		b.Fatal(err)

@@ -153,8 +153,8 @@ func (c *conn) Starts(req []byte) bool {
 	return c.starter != nil && ruleOf(req).isData && c.starter.Starts(req)
 }
 
-func (c *conn) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
-	c.starter.Start(reqs, deadlines, answers)
+func (c *conn) Start(reqs [][]byte, deadlines []time.Time, callbacks []func(resp []byte)) {
+	c.starter.Start(reqs, deadlines, callbacks)
 }
 
 // Call checks and serves any request. It checks a data request again, because the request may have

@@ -27,7 +27,7 @@ import (
 func Node(t testing.TB) *node.Node {
 	t.Helper()
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
-	if err := errors.Join(err, node.FoundAlone(db)); err != nil {
+	if err := errors.Join(err, node.InitStandalone(db)); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
