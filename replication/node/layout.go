@@ -27,9 +27,9 @@ func CheckRecords(db *lsm.DB) error { return standalone.CheckRecords(db) }
 // if all entries fit the layout of a convertible standalone node, or of a converted one.
 func RecognizeObjects(db *lsm.DB) error { return standalone.RecognizeObjects(db) }
 
-// CheckUnowned returns a *ring.OwnedError if db belongs to a cluster member, which alone can interpret
-// it. It does not modify db. It ignores corruption of the ownership record, so that the remaining
-// data stays accessible.
+// CheckUnowned returns a *ring.OwnedError if db belongs to a cluster member, which alone can
+// interpret it. It does not modify db. It ignores corruption of the ownership record, so that the
+// remaining data stays accessible.
 func CheckUnowned(db *lsm.DB) error { return standalone.CheckUnowned(db) }
 
 // ClaimStandalone marks db as the database of a standalone node, unless CheckUnowned fails. Call it

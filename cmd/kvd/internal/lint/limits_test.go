@@ -51,8 +51,8 @@ var statedLimits = map[string][]string{
 
 		"| Databases | {count frontend.Databases} |",
 		"| Time to execute a command | {time frontend.StoreTimeout} |",
-		"{count executor.maxQueued} for one hash tag; {count replication.maxInvocations} and " +
-			"{size replication.maxInvocationBytes} in total",
+		"{count executor.maxQueued} for one hash tag; {count cluster.maxInvocations} and " +
+			"{size cluster.maxInvocationBytes} in total",
 		"| Unread replies | {size tcp.maxQueuedBytes} per connection",
 		"on a standalone node | {size hashpages.maxAllBytes} |",
 		"| List | {size collection.MaxBytes},",
