@@ -231,13 +231,13 @@ func (l *Leader) enqueue(name []byte, r *Request, now int64) {
 //
 // The response to a request of another round only raises highestRound, for the next Begin.
 func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
-	if invariants.Enabled {
-		defer l.assertStep(len(l.Done), m)
-	}
 	defer func() { l.Failure = nil }()
 	l.highestRound = max(l.highestRound, m.Last)
 	if m.Round != l.Round || l.Round == 0 {
 		return
+	}
+	if invariants.Enabled {
+		defer l.assertStep(len(l.Done), m)
 	}
 
 	switch {
