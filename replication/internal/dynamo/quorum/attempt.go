@@ -1,6 +1,7 @@
 package quorum
 
 import (
+	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sender"
@@ -49,7 +50,7 @@ func (p *putOp) chooseCeiling(e *env.Env) bool {
 	// that reaches it.
 	earliest := stampAt(e.Now.WallMillis - sender.MaxLateness.Milliseconds())
 	if p.exceedsSenderCeiling(earliest) || p.exceedsSenderCeiling(p.newest+1) {
-		e.Respond(p.from, p.refusal(e, p.newest))
+		p.respond(e, p.refusal(e, p.newest))
 		return false
 	}
 
@@ -102,7 +103,7 @@ func (p *putOp) ceilingExceeded(e *env.Env, found version.Stamp) {
 		p.begin(e)
 	case isAttempt && (p.ceiling == p.senderCeiling() || found >= p.senderCeiling()):
 		// Only the sender can raise its ceiling.
-		e.Respond(p.from, p.refusal(e, found))
+		p.respond(e, p.refusal(e, found))
 	case found >= stampAt(e.Now.WallMillis+1):
 		// The value lies in the future, so it comes from a clock that is ahead and does not show
 		// that this write is late. Try again without the coordinator's ceiling.
@@ -127,6 +128,9 @@ func (p *putOp) refusal(e *env.Env, stamp version.Stamp) []byte {
 // replySuccess responds with success. The response to an attempt also has the wall clock time at
 // which the write began, from which the sender estimates this node's clock for later ceilings.
 func (p *putOp) replySuccess(e *env.Env, response []byte) {
+	if invariants.Enabled {
+		p.assertSuccess(e)
+	}
 	if p.op.Ceiling != 0 {
 		began := e.Now.WallMillis - (e.Now.Since - p.began).Milliseconds()
 		response = sender.AppendClock(response, began)

@@ -19,14 +19,13 @@
 //
 // Each request is a small state machine: putOp in write.go, getOp in read.go, and scanOp in
 // scan.go. It sends messages, passes storage operations to the local replica as a replica.Work, and
-// is called again with each response, result or timer.
+// is called again with each response, result or timer. invariants.go states what each guarantees.
 //
 // # Writes
 //
 // The coordinator locks the partition, merges the new value into the stored object, and sends the
 // result to all other replicas in parallel. A node that is not a replica coordinates a write only
-// if it can forward the write to no replica, typically because all are unreachable or silent. A
-// silent replica and its fallback replica count as one node toward W.
+// if it can forward the write to no replica, typically because all are unreachable or silent.
 //
 // A write without a causal context also waits until a majority of the owners, if they respond, has
 // compared it with what they had stored. If they had values that the coordinator lacked, a second
@@ -41,6 +40,5 @@
 //
 // The coordinator queries one more replica when a replica fails, is silent for 250 ms, or exceeds
 // its mean response time by four times the mean deviation. A fallback replica counts toward R only
-// in place of a replica that is unreachable, has failed or is silent. A read returns "not found"
-// only if at least one regular replica has responded.
+// in place of a replica that is unreachable, has failed or is silent.
 package quorum

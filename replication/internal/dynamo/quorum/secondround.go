@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/dynamo/overwrite"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/version"
@@ -149,6 +150,9 @@ func (p *putOp) startSecondRound(e *env.Env, r *secondRound) {
 		q.others = append(q.others, otherWrite{Write: wire.Write{Key: o.Key}})
 	}
 
+	if invariants.Enabled {
+		p.assertSettlesOnce()
+	}
 	p.replied = true // q responds in its place
 	p.repliedAt = e.Now.Since
 	e.Counts.Looked++ // counts second rounds

@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"kvd/lsm"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/wire"
@@ -23,7 +24,7 @@ func (p *putOp) refuse(e *env.Env, err error) {
 	if _, isUnavailable := err.(*wire.UnavailableError); isUnavailable {
 		e.Counts.Unavailable++
 	}
-	e.Respond(p.from, wire.AppendOpWriteError(nil, err))
+	p.respond(e, wire.AppendOpWriteError(nil, err))
 }
 
 func (p *putOp) refuseAsUnavailable(e *env.Env) {
@@ -60,6 +61,9 @@ func (p *putOp) localWriteFailed(e *env.Env, err error) {
 	mayBeStored := errors.Is(err, lsm.ErrInDoubt)
 	if !mayBeStored && !errors.Is(err, wire.ErrTooManySiblings) && p.second == nil {
 		if isForwarded := e.Forward(p.from, &p.op, p.deadline); isForwarded {
+			if invariants.Enabled {
+				p.assertSettlesOnce()
+			}
 			return
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
@@ -83,6 +84,9 @@ func (p *putOp) linger() {
 // finish ends the operation, and stores a hint for each owner for which neither the owner nor a
 // fallback replica has acknowledged the write.
 func (p *putOp) finish(e *env.Env) {
+	if invariants.Enabled {
+		invariants.Assert(p.hasSettled, "a write ends only after it has responded")
+	}
 	p.isOver = true
 	e.End(p.id)
 	if p.messageID != p.id {

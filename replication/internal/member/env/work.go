@@ -3,6 +3,7 @@ package env
 import (
 	"sync"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/version"
 )
@@ -39,6 +40,9 @@ func (*Env) Reuse(w *replica.Work) {
 }
 
 func recycle(w *replica.Work) {
+	if invariants.Enabled {
+		w.AssertReleased()
+	}
 	replica.ReleaseScratch(w)
 	*w = replica.Work{} // keep nothing alive
 	spareWork.Put(w)

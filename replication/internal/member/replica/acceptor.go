@@ -9,6 +9,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/cas"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -303,6 +304,9 @@ func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Ac
 	a.trees.stage(b, w.Part, changes)
 	floors := a.objects.floorsOf(w.Part).afterChanges(changes)
 	a.objects.stageFloors(b, w.Part, floors)
+	if invariants.Enabled {
+		a.trees.assertStaged(b, w.Part, changes)
+	}
 	err := a.objects.applyChanges(w, b, changes)
 	if IsVisible(err) {
 		a.objects.parts[w.Part].floors.Store(floors)

@@ -24,8 +24,8 @@
 // objects, and disk.go which writes a full or stalled disk refuses.
 //
 // An object is written in one batch with everything derived from it: its Merkle leaf, its hints,
-// and its entries in the journal and in the tombstone and expiry indexes. A crash therefore never
-// leaves them inconsistent. keys.go specifies the key layout.
+// and its entries in the journal and in the tombstone and expiry indexes. keys.go specifies the key
+// layout.
 //
 // A replica accepts siblings that total at most (8 MiB - 64 KiB) / max(N, 3), where the 64 KiB are
 // reserved for the vector clock. The values that N disconnected replicas have accepted therefore

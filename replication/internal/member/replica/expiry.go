@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"kvd/lsm"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -228,8 +229,7 @@ func (st *objectStore) purgeExpired(w *Work, step *expiryStep, limit int) error 
 }
 
 // purgeExpiredChunk purges the expired values of index entries that share a minute and a partition.
-// This changes neither the digests of the objects nor the Merkle tree. It stops after
-// maxStepBytes, and returns the remaining entries.
+// It stops after maxStepBytes, and returns the remaining entries.
 func (st *objectStore) purgeExpiredChunk(w *Work, step *expiryStep, entries [][]byte) (
 	[][]byte, error) {
 	head := entries[0][:ExpiryHeadBytes]
@@ -267,6 +267,10 @@ func (st *objectStore) purgeExpiredChunk(w *Work, step *expiryStep, entries [][]
 
 		// Emptied removes the bytes of the expired values, and keeps their dots.
 		next := old.Emptied(step.due.Until)
+		if invariants.Enabled {
+			invariants.Assert(next.Digest() == old.Digest(),
+				"purging an expired value leaves the Merkle tree as it is")
+		}
 		object = next.AppendTo(object[:0])
 		b.Put(name, object)
 		st.updateIndexes(&b, part, e.Key, &old, &next)

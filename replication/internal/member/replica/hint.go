@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -45,7 +46,7 @@ type hintStore struct {
 type HintCounts struct {
 	total atomic.Int64
 	mu    sync.Mutex
-	count map[uint32]int // by node number; no zero entries
+	count map[uint32]int // by node number
 	// newTargets holds the nodes whose count has risen from zero since the last TakeNewTargets.
 	newTargets    []uint32
 	hasNewTargets atomic.Bool // newTargets is not empty
@@ -84,6 +85,9 @@ func (h *HintCounts) Add(nodes []uint32, n int) {
 		if h.count[node] == 0 {
 			delete(h.count, node)
 		}
+	}
+	if invariants.Enabled {
+		h.assertState()
 	}
 }
 
@@ -285,6 +289,9 @@ func (hs *hintStore) removeDelivered(w *Work, target uint32, e Entry) error {
 		}
 	}
 
+	if invariants.Enabled {
+		hs.trees.assertStaged(&b, e.Part, dropped)
+	}
 	err = applyMetadata(hs.objects.store, &b)
 	if IsVisible(err) { // the batch was applied, even if there is an error
 		hs.trees.commit(e.Part, dropped, w.WallMillis)

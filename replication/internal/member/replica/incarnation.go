@@ -4,10 +4,12 @@ import (
 	"bytes"
 	"encoding/binary"
 	"maps"
+	"math"
 	"sync"
 	"sync/atomic"
 
 	"kvd/lsm"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/version"
 )
 
@@ -48,6 +50,10 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 
 	start.previous = last
 	start.Incarnation = nextIncarnation(last, wallMillis)
+	if invariants.Enabled {
+		invariants.Assert(start.Incarnation > last || last == math.MaxUint32,
+			"each start has a later incarnation, so its dots are new")
+	}
 	start.treeState = treeState{since: storedTreesSince(s, last, database), database: database}
 	if start.treeState.since > 0 {
 		start.Trees = ReadTrees(s, []byte{TreePrefix}, start.treeState.since)

@@ -2,6 +2,7 @@ package replica
 
 import (
 	"kvd/lsm"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 )
 
@@ -92,6 +93,10 @@ func (w *Work) HasContinuation() bool { return w.done != nil }
 // Continue handles a result of a job. A synced job has two, of which the first is ignored.
 func (w *Work) Continue() {
 	if w.Durability == lsm.NoSync || w.Result.Durable || w.Result.Err != nil {
+		if invariants.Enabled {
+			invariants.Assert(!w.isContinued, "the continuation of a job is called once")
+			w.isContinued = true
+		}
 		w.done(w.Result.Err)
 	}
 }

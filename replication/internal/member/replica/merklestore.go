@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 
 	"kvd/lsm"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -254,6 +255,9 @@ func (ts *treeStore) commit(part ring.Partition, changes []change, wallMillis in
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
+	if invariants.Enabled {
+		s.assertState()
+	}
 	s.changedAt = wallMillis
 	s.rootValid = false
 	s.isUnused = false
@@ -265,6 +269,9 @@ func (ts *treeStore) commit(part ring.Partition, changes []change, wallMillis in
 		s.tree = new(ring.Tree)
 	}
 	for i := range changes {
+		if invariants.Enabled {
+			changes[i].assertDelta()
+		}
 		s.tree.Update(changes[i].leaf, changes[i].oldHash, changes[i].newHash)
 	}
 }
@@ -286,9 +293,13 @@ func PersistTree(part ring.Partition) *Work {
 
 // persist writes the whole Merkle tree of a partition to the store. It does nothing while the
 // tombstone index awaits a rebuild, so that a restart rebuilds both the tree and the index. If the
-// write fails, the next start rebuilds the tree. The caller holds the partition's lock.
+// write fails, the next start rebuilds the tree.
 func (ts *treeStore) persist(part ring.Partition) {
 	s := &ts.parts[part]
+	if invariants.Enabled {
+		ts.objects.assertLocked(part)
+		s.assertState()
+	}
 	if !s.built || s.persisted || ts.since == 0 || s.pendingReindexes.Load() > 0 {
 		return
 	}
@@ -305,9 +316,12 @@ func (ts *treeStore) persist(part ring.Partition) {
 
 // unpersist stops persisting the tree of a partition before a bulk write. One later persist
 // is cheaper than writing a leaf with every object. The header must be deleted before any object is
-// written without its leaf. The caller holds the partition's lock.
+// written without its leaf.
 func (ts *treeStore) unpersist(part ring.Partition) error {
 	s := &ts.parts[part]
+	if invariants.Enabled {
+		ts.objects.assertLocked(part)
+	}
 	if !s.persisted {
 		return nil
 	}

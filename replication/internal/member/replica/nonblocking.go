@@ -5,6 +5,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/cas"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -115,6 +116,9 @@ func ReadBytes(w *Work) (size int, isRead bool) {
 // SetReserved records how many bytes the program that executes w has reserved for it, and returns
 // the previous number.
 func SetReserved(w *Work, n int) (previous int) {
+	if invariants.Enabled {
+		invariants.Assert(n == 0 || w.reserved == 0, "a reservation is returned before the next")
+	}
 	previous = w.reserved
 	w.reserved = n
 	return previous

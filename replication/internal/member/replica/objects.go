@@ -46,6 +46,8 @@ type objectStore struct {
 type partition struct {
 	mu  sync.Mutex
 	seq uint64 // dots assigned since the start
+	// lastDot is set only by assertNewDots.
+	lastDot uint64
 	// handedOffIn is the last incarnation in which the node deleted an object that it does not own.
 	// The actors up to that incarnation must assign no more dots; see writer.update and actor.go.
 	handedOffIn uint32

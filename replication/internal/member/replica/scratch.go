@@ -4,6 +4,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"kvd/replication/internal/invariants"
 	"kvd/replication/version"
 )
 
@@ -43,7 +44,10 @@ func UseScratch(w *Work) {
 // the caller releases it, even if w is reused.
 func RetainScratch(w *Work) *Scratch {
 	if w.scratch != nil {
-		w.scratch.refs.Add(1)
+		refs := w.scratch.refs.Add(1)
+		if invariants.Enabled {
+			invariants.Assert(refs > 1, "a recycled Scratch is not retained")
+		}
 	}
 	return w.scratch
 }
@@ -59,6 +63,9 @@ func ReleaseScratch(w *Work) {
 func (s *Scratch) Release() {
 	if s == nil || s.refs.Add(-1) > 0 {
 		return
+	}
+	if invariants.Enabled {
+		invariants.Assert(s.refs.Load() == 0, "each reference to a Scratch is released once")
 	}
 	s.objects.Reset()
 	clear(s.bytes[:s.used])

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -436,6 +437,10 @@ func (ti *tombstoneIndex) purge(w *Work, gen uint64) error {
 		}
 
 		ti.trees.stage(b, w.Part, changes)
+		if invariants.Enabled {
+			assertOnlyDeletions(changes)
+			ti.trees.assertStaged(b, w.Part, changes)
+		}
 		err := applyMetadata(ti.objects.store, b)
 		if IsVisible(err) {
 			ti.trees.commit(w.Part, changes, w.WallMillis)

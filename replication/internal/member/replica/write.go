@@ -11,6 +11,7 @@ import (
 	"kvd/lsm"
 	"kvd/replication/internal/cas"
 	"kvd/replication/internal/dynamo/overwrite"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
@@ -71,9 +72,8 @@ func (wr *writer) update(w *Work) error {
 		return err
 	}
 
-	// The timestamp must exceed that of every value that the write has seen or finds here. For an
-	// atomic batch that includes all its keys. Otherwise this loop covers only the first key, and
-	// the next loop gives each further key its own timestamp.
+	// An atomic batch must be later than the values of all its keys. Otherwise this loop covers
+	// only the first key, and the next loop gives each further key its own timestamp.
 	newest := version.Stamp(0)
 	isAtomic := isAtomicBatch(w)
 	for i := 0; i < len(changes) && (i == 0 || isAtomic); i++ {
@@ -84,6 +84,7 @@ func (wr *writer) update(w *Work) error {
 	// wins for every key.
 	timestamp := wr.nextTimestamp(w.WallMillis, newest)
 	size := 0
+	var dots []version.Dot // only for assertions
 	for i := range changes {
 		x := w.KeyAt(i) // each key of a batch has a Work of its own
 		c := &changes[i]
@@ -120,6 +121,10 @@ func (wr *writer) update(w *Work) error {
 		if err := c.applyWrite(seen, s, wr.objects.placement.Load().N, x); err != nil {
 			return err
 		}
+		if invariants.Enabled {
+			c.assertUpdated(w, x, &s, newest, ceiling)
+			dots = append(dots, s.Dot)
+		}
 		size += len(x.Key) + len(c.object) + MaxEntryOverhead
 	}
 
@@ -133,6 +138,10 @@ func (wr *writer) update(w *Work) error {
 	err = wr.writeOnce(w, changes)
 	if err == errWouldWait { // nothing has reached the WAL
 		p.seq -= uint64(len(changes))
+		return err
+	}
+	if invariants.Enabled {
+		wr.assertNewDots(p, dots)
 	}
 	return err
 }
@@ -292,6 +301,9 @@ func (wr *writer) merge(w *Work) error {
 			return errNeedsValues
 		}
 
+		if invariants.Enabled {
+			c.assertMerged(&x.Object, &next)
+		}
 		x.Result.Object = next
 		if isSameVersion(&next, &x.Object) { // the usual case: it replaces the stored object
 			next = x.Object
@@ -371,6 +383,9 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 		w.unsynced = true
 	}
 
+	if invariants.Enabled {
+		wr.assertWritable(w, b, changes, added)
+	}
 	err = wr.objects.applyChanges(w, b, changes)
 	if err != nil && w.unsynced {
 		wr.unsynced.add(w, -1)
@@ -386,6 +401,9 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	wr.peers.learn(actors)
 	wr.objects.countWrites(w, len(changes))
 	wr.trees.commit(w.Part, changes, w.WallMillis)
+	if invariants.Enabled {
+		wr.assertKnowsWriters(changes)
+	}
 	return err
 }
 
