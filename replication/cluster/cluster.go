@@ -138,6 +138,8 @@ func (c *Cluster) connect(db *lsm.DB, beganWithoutData bool) {
 		Caches: c.core.Caches, ExpiryTime: c.expiryTime, Users: memberUsers{c}, Leaders: leaders{c},
 		Background: scheduler})
 	replica.SetRecency(c.replica, c.node.Recency())
+	// A compaction may be running already, and the scheduler reads c.node.
+	db.Hooks().SetCompactionYield(scheduler.YieldCompaction)
 
 	running, cancel := context.WithCancel(context.Background())
 	c.loop = eventLoop{core: c.core, replica: c.replica, clock: &c.clock, ticker: &c.ticker,
@@ -249,7 +251,7 @@ func (c *Cluster) HandOver(ctx context.Context) {
 	}
 }
 
-// Node returns the [Node] that serves local requests, such as status and checkpoints.
+// Node returns the [node.Node] that serves local requests, such as status and checkpoints.
 func (c *Cluster) Node() *node.Node { return c.node }
 
 func (c *Cluster) health() stats.NodeHealth {

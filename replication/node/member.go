@@ -51,7 +51,6 @@ func NewInMember(db *lsm.DB, o Options, m Member) *Node {
 	n.users = m.Users
 	n.caches = m.Caches
 	n.background = m.Background
-	db.Hooks().SetCompactionYield(m.Background.YieldCompaction)
 	return n
 }
 
