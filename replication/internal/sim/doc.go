@@ -25,7 +25,7 @@
 //
 //   - Clusters: [QuietCluster] keeps its members, [ChangingCluster] is for membership changes, and
 //     [AtomicCluster] also has a linearizable bucket. With [NewPartitionMove], the test drives the
-//     phases of a move. [New] accepts any [Setup].
+//     phases of a move. [SteadyCluster] has no jitter, and [New] accepts any [Setup].
 //   - Requests: [Cluster.Put], [Cluster.Get] and [Cluster.Call] wait for the response, and
 //     [Cluster.Send] does not.
 //   - Time: [Cluster.RunFor], [Cluster.Until] and [Cluster.Settle].

@@ -48,6 +48,7 @@ type Setup struct {
 	Length      time.Duration  // of the phase with clients and faults
 	Off         env.Switches   // the mechanisms that are disabled
 	isScripted  bool           // see ScriptedCluster
+	isSteady    bool           // see SteadyCluster
 	interleaves bool           // see interleaver
 	Modes       []env.ModeSpec // in addition to the built-in replication modes
 }

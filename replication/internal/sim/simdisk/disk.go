@@ -40,6 +40,9 @@ type Disk struct {
 	Ingestions  int     // calls of Ingest
 	Ingested    int     // pairs in ingested tables
 	Mirror      *lsm.DB // a real engine for a test to inspect, or nil; gets all writes too
+
+	// Unless they are nil, these observe each batch when it becomes visible, and durable.
+	OnApply, OnDurable func(batch []Pair)
 }
 
 // Pair is a stored key and its value, or the deletion of a key.
@@ -162,6 +165,9 @@ func (d *Disk) apply(b *lsm.Batch) error {
 
 	d.Log = append(d.Log, all)
 	d.checkTrees(all)
+	if d.OnApply != nil {
+		d.OnApply(all)
+	}
 	return nil
 }
 
@@ -320,6 +326,9 @@ func (d *Disk) DurableTo(mark int) {
 	for d.base < mark && len(d.Log) > 0 {
 		for _, w := range d.Log[0] {
 			d.Durable.Apply(w)
+		}
+		if d.OnDurable != nil {
+			d.OnDurable(d.Log[0])
 		}
 		d.Log = d.Log[1:]
 		d.base++
