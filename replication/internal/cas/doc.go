@@ -29,8 +29,9 @@
 // # Protocol
 //
 // Only the leader proposes in its round, so it knows which values were chosen. A write therefore
-// takes one round trip. A read only has to confirm that the round is still current. [Leader]
-// describes the steps, [Kind] lists the messages, and invariants.go states what always holds.
+// takes one round trip, and a read only has to confirm that the round is still current. For the
+// messages, see compare-and-set.txt and leader-change.txt in
+// replication/internal/core/testdata/traces. invariants.go states what always holds.
 //
 // A leader learns the record of a key from a majority, until a majority has reported the same
 // Merkle root as its own replica. From then on it reads its own store; see ownstore.go.

@@ -14,27 +14,18 @@ import (
 // Leader is the Paxos proposer of one partition: the state of a node that is the partition leader
 // or is trying to become it. The package documentation defines the terms that are used here.
 //
-// A node becomes the leader once for all keys of the partition. [Leader.Begin] picks a new round
-// and sends a Promise message to the acceptors, and the node leads as soon as a quorum has promised
-// that round. It then serves a request in up to three steps:
-//
-//  1. Unless it knows the key's current record, it sends a Learn, and takes the latest record that
-//     a quorum reports. That record may be left over from a proposal that reached only a minority.
-//     Unless the responses prove that it was chosen, the leader must propose it again.
-//  2. It evaluates the request against that record.
-//  3. If the request changes the key, the leader sends the new record in an Accept, and the request
-//     is done when a quorum has stored it. Otherwise it sends a Confirm, and the request is done
-//     when a quorum has reported that the round is still the promised one.
+// A node becomes the leader once for all keys of the partition, in the round that [Leader.Begin]
+// picks. The latest record that it then learns of a key may be left over from a proposal that
+// reached only a minority. Unless the responses prove that it was chosen, the leader must propose
+// it again.
 //
 // No other node proposes in the leader's round. A record that the leader has seen chosen in that
 // round therefore remains current for as long as a majority has promised no later round. This is
-// why the leader may cache records and skip step 1, and why one Confirm serves all waiting reads.
-// When an acceptor reports a later round, [Leader.End] discards all that the leader knows.
+// why the leader may cache records, and why one Confirm serves all waiting reads. When an acceptor
+// reports a later round, [Leader.End] discards all that the leader knows.
 //
-// The steps for one key are in leaderkey.go, the Confirm in confirm.go and the cache in cache.go.
-// Step 1 has a shortcut (ownstore.go). With some of its Learns, the leader also sends a Compare,
-// which asks the acceptors for a hash of all their records. Once the hashes of a quorum equal that
-// of the local acceptor, later Learns may go to the local acceptor alone.
+// The steps for one key are in leaderkey.go, the Confirm in confirm.go, the cache in cache.go, and
+// the Compare in ownstore.go.
 //
 // Transactions on several keys go to committer.go instead. Removals of many keys at once go to
 // remover.go: the evictions of a cache bucket, and flushes, which here means commands such as

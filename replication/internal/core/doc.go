@@ -4,6 +4,8 @@
 // therefore be simulated reproducibly in one goroutine (package sim), and cluster.Cluster is
 // the shell that runs it on a real network and disk.
 //
+// The files in testdata/traces show the protocols between members, message by message.
+//
 // # Shards
 //
 // The core is divided into shards, so that no single lock limits a node:

@@ -2,6 +2,8 @@
 // code of its own. The data structures that clients share with members are in the public packages
 // [kvd/replication/ring] and [kvd/replication/version].
 //
+// The traces in replication/internal/core/testdata/traces show these protocols message by message.
+//
 // # Where each technique is
 //
 //	consistent hashing          ../../ring/ring.go          maps a key to a partition

@@ -7,11 +7,8 @@
 // sender of a write finds out its outcome after a leader has failed. A write is in doubt while that
 // outcome is unknown.
 //
-// In short: each partition has one leader, which has obtained the promise of a majority of the
-// owners for its round, a Paxos ballot. It reads a key's record from them with a Learn, writes it
-// with an Accept, and checks with a Confirm that it still leads. An attempt is one transmission of
-// a write. Its ticket restricts it to one round, and the acceptors keep a note of each write. An
-// inquiry reads those notes to find out whether the attempt was applied.
+// For the messages, see compare-and-set.txt and leader-change.txt in
+// replication/internal/core/testdata/traces.
 //
 // The partition epoch (Place.EpochOf) increases whenever the owners change. A node is divided into
 // shards that run concurrently: data shards serve the requests for some partitions each, and the

@@ -9,6 +9,8 @@
 // Each voter stores a [Record] and responds to messages with [Record.Vote]. A [Proposal] is a
 // change in progress: it sends messages and collects responses until a value is chosen.
 //
+// For the messages, see join.txt in replication/internal/core/testdata/traces.
+//
 // # Requirements on the caller
 //
 // The package is deterministic. It performs no I/O, uses no clock and no randomness, and a Proposal

@@ -12,10 +12,9 @@ import (
 // ErrInDoubt means that the outcome is unknown: the change may have been applied, or may still be.
 var ErrInDoubt = errors.New("outcome unknown: the topology change may or may not have been applied")
 
-// Proposal is the Paxos proposer for one change of a register. Each round has two phases. In phase
-// 1, a quorum of acceptors promises to reject lower ballots and reports the values that it has
-// accepted. In phase 2, the proposer applies the change to the value with the highest ballot and
-// asks the acceptors to accept the result. A change of voters takes up to four rounds.
+// Proposal is the Paxos proposer for one change of a register. In each round, phase 1 is the
+// Prepare and phase 2 the Accept, which applies the change to the reported value with the highest
+// ballot. A change of voters takes up to four rounds.
 //
 // The caller sends the messages that [Proposal.Next] and [Proposal.Receive] return. Messages can be
 // lost and proposers can preempt each other, so the caller calls Next again after each

@@ -7,8 +7,6 @@
 // Gossip reports only which members are up. The set of members comes from the topology, through
 // [Membership.SetMembers].
 //
-// Once per second, a node increments its heartbeat and exchanges its table with two random members.
-// A member is suspect when phi reaches 4, and down when another node confirms the suspicion. A node
-// that can reach no other member needs no confirmation. A node whose own ticks are late raises the
-// threshold.
+// A member is suspect when phi reaches 4, and a node whose own ticks are late raises that
+// threshold. For the messages, see gossip.txt in replication/internal/core/testdata/traces.
 package gossip

@@ -3,6 +3,9 @@
 // repair, and it serves the replica side of these requests for other coordinators. It stores hints,
 // but package repair delivers them.
 //
+// For the messages, see quorum-put.txt, read-repair.txt, siblings.txt and hinted-handoff.txt in
+// replication/internal/core/testdata/traces.
+//
 // # Terms
 //
 // The owners of a partition are the N nodes that store it. A fallback replica is another node that
@@ -23,9 +26,8 @@
 //
 // # Writes
 //
-// The coordinator locks the partition, merges the new value into the stored object, and sends the
-// result to all other replicas in parallel. A node that is not a replica coordinates a write only
-// if it can forward the write to no replica, typically because all are unreachable or silent.
+// A node that is not a replica coordinates a write only if it can forward the write to no replica,
+// typically because all are unreachable or silent.
 //
 // A write without a causal context also waits until a majority of the owners, if they respond, has
 // compared it with what they had stored. If they had values that the coordinator lacked, a second
