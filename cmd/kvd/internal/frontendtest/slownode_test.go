@@ -99,7 +99,9 @@ func (p *process) awaitDisk(op vfs.Op) error {
 
 // isReadOfRequest tells those reads from the ones of writes and background work, which hold locks. The
 // clock of a bubble stands still while a goroutine waits for a lock, so these cannot be delayed.
-func isReadOfRequest() bool { return bytes.Contains(debug.Stack(), []byte("(*storageWorkers).readLoop")) }
+func isReadOfRequest() bool {
+	return bytes.Contains(debug.Stack(), []byte("(*storageWorkers).readLoop"))
+}
 
 // packetDelay returns how much longer than usual a packet from or to the node takes.
 func (p *process) packetDelay(random *rand.Rand) time.Duration {
