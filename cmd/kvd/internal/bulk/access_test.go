@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/netquic"
 	"kvd/replication/access"
 	"kvd/replication/client"
@@ -101,7 +101,7 @@ func TestImportAndExportByRestrictedUser(t *testing.T) {
 			}
 			for user, prefix := range map[string]string{"app": "app", "writer": "app/"} {
 				code, stdout, stderr := n.run(t, user, ExportCommand, "", "--jsonl", "-", "--prefix", prefix)
-				if code != 6 || stdout != formats.IncompleteLine {
+				if code != 6 || stdout != jsonform.IncompleteLine {
 					t.Errorf("export of %s as %s: exit code %d, %s%s", prefix, user, code, stdout, stderr)
 				}
 			}

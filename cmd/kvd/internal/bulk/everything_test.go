@@ -177,7 +177,7 @@ func describe(t *testing.T, c *client.ClusterClient, key []byte) string {
 			slices.SortFunc(all, func(a, b hashpages.Field) int { return bytes.Compare(a.Name, b.Name) })
 			value, _ = hashpages.Single(hashpages.KindOf(value), all, 1<<30)
 		}
-		lines = append(lines, fmt.Sprint(cli.ExpiryOf(v, i).UnixMilli(), " ", string(value)))
+		lines = append(lines, fmt.Sprint(frontend.ExpiryOf(v, i).UnixMilli(), " ", string(value)))
 	}
 	return strings.Join(lines, "\n")
 }

@@ -15,8 +15,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/formats"
 	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/access"
 	"kvd/replication/client"
@@ -73,7 +73,7 @@ func TestExportOfStandaloneNodeIsOneSnapshot(t *testing.T) {
 		t.Fatalf("exit code %d and %d old values; %s", code, strings.Count(out, `"value":"old"`), stderr)
 	}
 	lines := strings.Split(out, "\n")
-	hash, err := formats.ParseRecord([]byte(lines[len(lines)-3]))
+	hash, err := jsonform.ParseRecord([]byte(lines[len(lines)-3]))
 	if fields, _ := hashpages.FieldsOf(hash.Value); len(fields) != 3000 {
 		t.Errorf("%s has %d fields, %v", hash.Key, len(fields), err)
 	}
@@ -89,7 +89,7 @@ func TestExportEndsWhenItsRightsAreRevoked(t *testing.T) {
 			t.Error(err)
 		}
 	})
-	if code == 0 || !strings.Contains(stderr, "no read access") || !strings.HasSuffix(out, formats.IncompleteLine) {
+	if code == 0 || !strings.Contains(stderr, "no read access") || !strings.HasSuffix(out, jsonform.IncompleteLine) {
 		t.Errorf("exit code %d, %s", code, stderr)
 	}
 }
@@ -138,7 +138,7 @@ func TestKilledExportEndsWithinARecord(t *testing.T) {
 		for i, end := range out.ends[:len(out.ends)-1] {
 			sent := out.Bytes()[:end]
 			last := sent[bytes.LastIndexByte(sent, '\n')+1:]
-			_, err := formats.ParseRecord(last)
+			_, err := jsonform.ParseRecord(last)
 			if err == nil || len(last) == 0 || !isLeftover(string(sent[:9]), string(last)) ||
 				out.ends[i+1]-end > atomicPipeBytes {
 				t.Fatalf("write %d ends with %q", i, last)
@@ -173,7 +173,7 @@ func TestExportWritesNoExistingFile(t *testing.T) {
 		"symbolic link":   {leftover, os.Symlink, false},
 		"finished export": {finished, os.Link, false},
 		"killed export":   {leftover, os.Link, true},
-		"failed export":   {finished + formats.IncompleteLine, os.Link, true},
+		"failed export":   {finished + jsonform.IncompleteLine, os.Link, true},
 	} {
 		dir := t.TempDir()
 		file, other := filepath.Join(dir, "all.jsonl"), filepath.Join(dir, "other")

@@ -6,16 +6,16 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/replication/client"
 )
 
 // lineSink writes JSON Lines. A reader can tell an incomplete export from a complete one: an export
-// that fails ends with formats.IncompleteLine, and one that is killed ends within a record. One
+// that fails ends with jsonform.IncompleteLine, and one that is killed ends within a record. One
 // that has not begun is empty, so a complete export to a pipe never is; see noRecords.
 type lineSink struct {
 	buffer *lineBuffer
-	json   *formats.JSONWriter
+	json   *jsonform.JSONWriter
 	report *Report
 	failed bool // write has already reported an error, so finish omits the same one
 	close  func(complete bool) error
@@ -33,7 +33,7 @@ func newLineSink(w io.Writer, report *Report) *lineSink {
 	if isPiped {
 		b.writeBytes = atomicPipeBytes
 	}
-	return &lineSink{buffer: b, json: formats.NewJSONWriter(b), report: report, isPiped: isPiped,
+	return &lineSink{buffer: b, json: jsonform.NewJSONWriter(b), report: report, isPiped: isPiped,
 		close: func(bool) error { return nil }}
 }
 
@@ -57,7 +57,7 @@ func (s *lineSink) count(err error, key []byte, values ...[]byte) error {
 
 func (s *lineSink) finish(complete bool) error {
 	if !complete {
-		_, _ = s.buffer.WriteString(formats.IncompleteLine) // flush repeats the error
+		_, _ = s.buffer.WriteString(jsonform.IncompleteLine) // flush repeats the error
 	} else if s.isPiped && !s.report.hasWritten() {
 		_, _ = s.buffer.WriteString(noRecords)
 	}

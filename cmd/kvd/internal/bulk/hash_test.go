@@ -17,8 +17,8 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/collection"
-	"kvd/cmd/kvd/internal/formats"
 	"kvd/cmd/kvd/internal/hashpages"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/cmd/kvprove/testform"
 	"kvd/netquic"
 	"kvd/replication/localtxn"
@@ -82,7 +82,7 @@ func (s hashStore) exported() (hashes map[string]map[string]string, ends map[str
 	hashes, ends = map[string]map[string]string{}, map[string]time.Time{}
 	out, _ := s.run(0, ExportCommand, "", "--jsonl", "-")
 	for line := range strings.Lines(out) {
-		key, value, end, err := formats.ParsePair([]byte(strings.TrimSpace(line)))
+		key, value, end, err := jsonform.ParsePair([]byte(strings.TrimSpace(line)))
 		if err != nil {
 			s.t.Fatal(err)
 		}
@@ -201,7 +201,7 @@ func TestImportAndExportKeepTheTypeOfALargeSet(t *testing.T) {
 		single, _ := hashpages.Single(hashpages.SetKind, members, 1<<20)
 		s.run(0, ImportCommand, lineOf(t, []byte("atomic/s"), single, time.Time{}), "--jsonl", "-")
 		out, _ := s.run(0, ExportCommand, "", "--jsonl", "-")
-		_, value, _, err := formats.ParsePair([]byte(strings.TrimSpace(out)))
+		_, value, _, err := jsonform.ParsePair([]byte(strings.TrimSpace(out)))
 		got, _ := hashpages.FieldsOf(value)
 		if err != nil || hashpages.KindOf(value) != hashpages.SetKind || !maps.Equal(fieldMap(got), fieldMap(members)) {
 			t.Errorf("the export is %.100s, %v", out, err)
@@ -236,7 +236,7 @@ func TestExportOfHashAboveTheValueLimit(t *testing.T) {
 	s.run(0, ImportCommand, strings.Join(input, ""), "--jsonl", "-")
 	out, _ := s.run(0, ExportCommand, "", "--jsonl", "-", "--prefix", "atomic/h")
 	lines := slices.Collect(strings.Lines(out))
-	_, root, end, err := formats.ParsePair([]byte(strings.TrimSpace(lines[len(lines)-1])))
+	_, root, end, err := jsonform.ParsePair([]byte(strings.TrimSpace(lines[len(lines)-1])))
 	if len(lines) != len(input) || hashpages.StoredBytes(root) < 9<<20 || end.UnixMilli() != 4e12 {
 		t.Errorf("%d lines, want %d; the last is %q, expires %v; %v", len(lines), len(input), root, end, err)
 	}

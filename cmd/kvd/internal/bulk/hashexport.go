@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/lsm"
 	"kvd/replication/client"
@@ -203,7 +203,7 @@ func fetchWith(getAll func(keys [][]byte) ([]client.Values, error)) hashpages.Fe
 				continue
 			}
 			states[i] = localtxn.Held{Value: v.All[0], Version: 1}
-			if end := cli.ExpiryOf(v, 0); !end.IsZero() {
+			if end := frontend.ExpiryOf(v, 0); !end.IsZero() {
 				states[i].Expires = end.UnixMilli()
 			}
 		}

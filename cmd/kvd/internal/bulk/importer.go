@@ -17,6 +17,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm"
 	"kvd/replication/client"
 	"kvd/replication/wire"
@@ -310,7 +311,7 @@ func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 	kept := 0
 	for i, key := range b.keys {
 		isEqual := b.expiries[i].IsZero() &&
-			hasExactly(there[i], []formats.Sibling{{Value: b.values[i]}})
+			hasExactly(there[i], []jsonform.Sibling{{Value: b.values[i]}})
 		if isEqual && (isOnQuorum == nil || isOnQuorum[i]) {
 			im.count(b, i, im.Report.found)
 			continue

@@ -13,6 +13,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm"
 	"kvd/replication"
 )
@@ -40,7 +41,7 @@ func TestPairJSONRoundTrip(t *testing.T) {
 		if err := errors.Join(s.write([]byte(c[0]), []byte(c[1]), time.Time{}), s.finish(true)); err != nil {
 			t.Fatal(err)
 		}
-		key, value, _, err := formats.ParsePair(bytes.TrimSpace(out.Bytes()))
+		key, value, _, err := jsonform.ParsePair(bytes.TrimSpace(out.Bytes()))
 		if err != nil || string(key) != c[0] || string(value) != c[1] {
 			t.Errorf("%q goes out as %s and comes in as %q %q, %v", c, out.Bytes(), key, value, err)
 		}
@@ -116,11 +117,11 @@ func FuzzParsePair(f *testing.F) {
 	f.Add([]byte(`{"value":null,"value_b64":"","KEY":"a\"b\ud83d\ude00"}`))
 	f.Add([]byte(`{"key":"k","value":{"a":[1,"}"]}}`))
 	f.Fuzz(func(t *testing.T, line []byte) {
-		key, value, _, err := formats.ParsePair(line)
+		key, value, _, err := jsonform.ParsePair(line)
 		if err != nil {
 			return
 		}
-		var same formats.PairJSON
+		var same jsonform.PairJSON
 		if err := json.Unmarshal(line, &same); err != nil {
 			t.Fatalf("%s: %q and %q, but %v", line, key, value, err)
 		}
@@ -133,7 +134,7 @@ func FuzzParsePair(f *testing.F) {
 		if err := errors.Join(s.write(key, value, time.Time{}), s.finish(true)); err != nil {
 			t.Fatal(err)
 		}
-		k, v, _, err := formats.ParsePair(bytes.TrimSpace(out.Bytes()))
+		k, v, _, err := jsonform.ParsePair(bytes.TrimSpace(out.Bytes()))
 		if err != nil || !bytes.Equal(k, key) || !bytes.Equal(v, value) {
 			t.Fatalf("%q %q comes back as %q %q, %v", key, value, k, v, err)
 		}

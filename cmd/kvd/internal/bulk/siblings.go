@@ -10,9 +10,10 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -122,7 +123,7 @@ func withoutExpired(it formats.Pair) formats.Pair {
 	if len(it.Siblings) == 0 {
 		return it
 	}
-	live := slices.DeleteFunc(siblingsOf(it), func(s formats.Sibling) bool {
+	live := slices.DeleteFunc(siblingsOf(it), func(s jsonform.Sibling) bool {
 		return hasExpired(s.Expires)
 	})
 	it.Siblings = nil
@@ -134,8 +135,8 @@ func withoutExpired(it formats.Pair) formats.Pair {
 }
 
 // siblingsOf returns all values of a pair, the newest first.
-func siblingsOf(it formats.Pair) []formats.Sibling {
-	return append([]formats.Sibling{{Value: it.Value, Expires: it.Expires}}, it.Siblings...)
+func siblingsOf(it formats.Pair) []jsonform.Sibling {
+	return append([]jsonform.Sibling{{Value: it.Value, Expires: it.Expires}}, it.Siblings...)
 }
 
 func (l *siblingLoader) storedKey(it formats.Pair) []byte {
@@ -281,7 +282,7 @@ func (l *siblingLoader) write(ctx context.Context, it formats.Pair) error {
 	return err
 }
 
-func (l *siblingLoader) verify(ctx context.Context, key []byte, values []formats.Sibling) error {
+func (l *siblingLoader) verify(ctx context.Context, key []byte, values []jsonform.Sibling) error {
 	there, err := l.im.Store.Read(ctx, key)
 	if err != nil {
 		return err
@@ -296,16 +297,16 @@ func (l *siblingLoader) verify(ctx context.Context, key []byte, values []formats
 
 // hasExactly reports whether a read has returned the given values and no others, apart from those
 // that have expired. A read returns equal values once, with the latest of their expiry times.
-func hasExactly(there client.Values, values []formats.Sibling) bool {
+func hasExactly(there client.Values, values []jsonform.Sibling) bool {
 	for i, value := range there.All {
-		if !slices.ContainsFunc(values, func(s formats.Sibling) bool {
+		if !slices.ContainsFunc(values, func(s jsonform.Sibling) bool {
 			return bytes.Equal(s.Value, value) &&
-				s.Expires.UnixMilli() == cli.ExpiryOf(there, i).UnixMilli()
+				s.Expires.UnixMilli() == frontend.ExpiryOf(there, i).UnixMilli()
 		}) {
 			return false
 		}
 	}
-	return !slices.ContainsFunc(values, func(s formats.Sibling) bool {
+	return !slices.ContainsFunc(values, func(s jsonform.Sibling) bool {
 		isThere := slices.ContainsFunc(there.All, func(v []byte) bool {
 			return bytes.Equal(v, s.Value)
 		})

@@ -12,7 +12,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/replication/client"
 )
 
@@ -79,7 +79,7 @@ func (e *notMetError) Unwrap() error { return e.ConditionError }
 
 // versionedJSON is the JSON form of a key in a linearizable bucket.
 type versionedJSON struct {
-	formats.PairJSON
+	jsonform.PairJSON
 	Version uint64 `json:"version"`
 }
 
@@ -92,13 +92,13 @@ func notMet(env *cli.Env, key []byte, err error) error {
 	}
 
 	if env.Output == cli.OutputJSON {
-		there := versionedJSON{formats.KeyJSON(key), e.Version}
+		there := versionedJSON{jsonform.KeyJSON(key), e.Version}
 		if e.HasValue {
 			end := time.Time{}
 			if e.Expires > 0 {
 				end = time.UnixMilli(int64(e.Expires))
 			}
-			there.PairJSON = formats.ExpiringPairJSON(key, e.Value, end)
+			there.PairJSON = jsonform.ExpiringPairJSON(key, e.Value, end)
 		}
 		if err := env.PrintJSON(there); err != nil {
 			return err
@@ -115,7 +115,7 @@ func deleteIf(ctx context.Context, env *cli.Env, c cli.Client, key []byte,
 	if err != nil || env.Output != cli.OutputJSON {
 		return notMet(env, key, err)
 	}
-	return env.PrintJSON(formats.KeyJSON(key))
+	return env.PrintJSON(jsonform.KeyJSON(key))
 }
 
 // putIf writes a value under a condition.
@@ -125,7 +125,7 @@ func putIf(ctx context.Context, env *cli.Env, c cli.Client, key, value []byte,
 	if err != nil || env.Output != cli.OutputJSON {
 		return notMet(env, key, err)
 	}
-	return env.PrintJSON(versionedJSON{formats.KeyJSON(key), w.Version})
+	return env.PrintJSON(versionedJSON{jsonform.KeyJSON(key), w.Version})
 }
 
 // incrCommand returns "kvd incr". Like a conditional write, it needs a linearizable key.
@@ -174,7 +174,7 @@ Concurrent increments are never lost.`,
 				return once.explain(err)
 			}
 			if env.Output == cli.OutputJSON {
-				return env.PrintJSON(formats.MakePairJSON(key, strconv.AppendInt(nil, sum, 10)))
+				return env.PrintJSON(jsonform.MakePairJSON(key, strconv.AppendInt(nil, sum, 10)))
 			}
 			_, err = fmt.Fprintln(env.Stdout, sum)
 			return err

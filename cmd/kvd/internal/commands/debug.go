@@ -12,7 +12,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
@@ -68,7 +68,7 @@ type entryJSON struct {
 	Offset *int64 `json:"offset,omitempty"`
 	Seq    uint64 `json:"seq"`
 	Kind   string `json:"kind"`
-	formats.PairJSON
+	jsonform.PairJSON
 	Bytes int  `json:"bytes"`
 	Old   bool `json:"old,omitempty"` // the version is in an obsolete WAL segment
 
@@ -89,9 +89,9 @@ func makeEntryJSON(file string, seq sstable.Seq, kind sstable.Kind, key, value [
 	}
 
 	if kind == sstable.KindDelete || kind == lsm.KindReference {
-		e.PairJSON = formats.KeyJSON(key)
+		e.PairJSON = jsonform.KeyJSON(key)
 	} else {
-		e.PairJSON = formats.MakePairJSON(key, value) // for a range deletion, its bounds
+		e.PairJSON = jsonform.MakePairJSON(key, value) // for a range deletion, its bounds
 	}
 	return e
 }

@@ -4,7 +4,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/replication/client"
 )
 
@@ -72,7 +72,7 @@ that is written meanwhile may or may not be deleted. If the command fails, run i
 			case err != nil || env.Output != cli.OutputJSON:
 				return err
 			case c.Standalone != nil:
-				return env.PrintJSON(formats.KeyJSON(key))
+				return env.PrintJSON(jsonform.KeyJSON(key))
 			}
 			return env.PrintJSON(makeWrittenJSON(key, w))
 		}))

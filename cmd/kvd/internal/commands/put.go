@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -94,7 +94,7 @@ func putCommand(env *cli.Env) *cobra.Command {
 			case err != nil || env.Output != cli.OutputJSON:
 				return err
 			case c.Standalone != nil:
-				return env.PrintJSON(storedJSON{formats.KeyJSON(key), len(value),
+				return env.PrintJSON(storedJSON{jsonform.KeyJSON(key), len(value),
 					durability.String()})
 			}
 			return env.PrintJSON(makeWrittenJSON(key, w))
@@ -106,21 +106,21 @@ func putCommand(env *cli.Env) *cobra.Command {
 
 // storedJSON is the JSON result of a put to a standalone node.
 type storedJSON struct {
-	formats.PairJSON
+	jsonform.PairJSON
 	Bytes      int    `json:"bytes"`
 	Durability string `json:"durability"`
 }
 
 // writtenJSON is the JSON result of a write to a cluster.
 type writtenJSON struct {
-	formats.PairJSON
+	jsonform.PairJSON
 	Context string        `json:"context"`
 	Nodes   []ring.NodeID `json:"nodes,omitempty"`
 	Version uint64        `json:"version,omitempty"` // in a linearizable bucket
 }
 
 func makeWrittenJSON(key []byte, w client.Written) writtenJSON {
-	return writtenJSON{formats.KeyJSON(key), base64.RawURLEncoding.EncodeToString(w.Context),
+	return writtenJSON{jsonform.KeyJSON(key), base64.RawURLEncoding.EncodeToString(w.Context),
 		w.Nodes, w.Version}
 }
 

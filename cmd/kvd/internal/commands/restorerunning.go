@@ -12,6 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/bulk"
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/lsm"
 	"kvd/lsm/backup"
@@ -177,7 +178,7 @@ func (r *restorer) pairToWrite(key []byte, values []version.Sibling) formats.Pai
 				value.Expires = 0
 			}
 		}
-		s := formats.Sibling{Value: bytes.Clone(value.Value), Expires: bulk.TimeOf(value.Expires)}
+		s := jsonform.Sibling{Value: bytes.Clone(value.Value), Expires: bulk.TimeOf(value.Expires)}
 		if i == 0 {
 			it.Value, it.Expires = s.Value, s.Expires
 		} else {

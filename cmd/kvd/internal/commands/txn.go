@@ -13,7 +13,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/replication/client"
 )
 
@@ -92,7 +92,7 @@ func (txnInDoubtError) Hint() string {
 // printTxn prints the outcome of a transaction, unless it has failed for a reason other than a
 // check.
 func printTxn(env *cli.Env, txn client.Txn, result client.TxnResult, failure error) error {
-	object, ok := formats.MakeTxnResultJSON(txn, result, failure)
+	object, ok := jsonform.MakeTxnResultJSON(txn, result, failure)
 	switch {
 	case ok && env.Output == cli.OutputJSON:
 		return env.PrintJSON(object)
@@ -240,7 +240,7 @@ func readTxn(env *cli.Env, path string) (client.Txn, error) {
 		return client.Txn{}, cli.Usagef("the transaction exceeds %d bytes", maxTxnFileBytes)
 	}
 
-	txn, err := formats.ParseTxn(text)
+	txn, err := jsonform.ParseTxn(text)
 	if err != nil {
 		return txn, cli.Usagef("invalid transaction: %v", err)
 	}

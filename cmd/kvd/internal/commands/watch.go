@@ -12,7 +12,8 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/replication/client"
 )
 
@@ -127,14 +128,14 @@ func (w *watcher) apply(batch client.Changes) error {
 // printBatchJSON prints a batch as JSON lines. It ignores write errors, because out is a
 // bufio.Writer whose Flush reports them.
 func printBatchJSON(out io.Writer, batch *client.Changes) {
-	lines := formats.NewJSONWriter(out)
+	lines := jsonform.NewJSONWriter(out)
 	if len(batch.Reset) > 0 {
-		_ = lines.Object(formats.ResetJSON{Reset: batch.Reset})
+		_ = lines.Object(jsonform.ResetJSON{Reset: batch.Reset})
 	}
 	for i := range batch.Keys {
 		_ = lines.Change(&batch.Keys[i])
 	}
-	_ = lines.Object(formats.MakeBatchEndJSON(batch))
+	_ = lines.Object(jsonform.MakeBatchEndJSON(batch))
 }
 
 // printBatch prints a batch as text. It omits the reset that begins a watch without a cursor,
@@ -157,7 +158,8 @@ func (w *watcher) printBatch(batch *client.Changes) {
 		fmt.Fprintf(w.out, "%s\t%s", verb, text(c.Key))
 		for i, value := range c.Values.All {
 			fmt.Fprintf(w.out, "\t%s", text(value))
-			if end := cli.ExpiryOf(c.Values, i); !end.IsZero() && w.env.Output == cli.OutputTable {
+			end := frontend.ExpiryOf(c.Values, i)
+			if !end.IsZero() && w.env.Output == cli.OutputTable {
 				fmt.Fprintf(w.out, " (expires %s)", end.UTC().Format(time.RFC3339))
 			}
 		}

@@ -11,7 +11,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/cmd/kvd/internal/service"
 	"kvd/replication/client"
 )
@@ -46,7 +46,7 @@ func (f *cursorFile) load() error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	f.saved, err = formats.ParseCursor(string(text))
+	f.saved, err = jsonform.ParseCursor(string(text))
 	if err != nil {
 		return f.invalid(fmt.Errorf("%s does not contain a cursor", f.name))
 	}
@@ -85,7 +85,7 @@ func (f *cursorFile) save() error {
 	if err := syncIfRegular(f.output); err != nil {
 		return err
 	}
-	text := formats.FormatCursor(f.latest) + "\n"
+	text := jsonform.FormatCursor(f.latest) + "\n"
 	if err := service.ReplaceFile(f.name, []byte(text), 0o600, -1, -1); err != nil {
 		return fmt.Errorf("save the cursor: %w", err)
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/cmd/kvd/internal/web"
 	"kvd/netquic"
 	"kvd/replication/client"
@@ -125,7 +125,7 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 
 // parseLine parses a pair and its expiry time from one line of a request in JSON Lines.
 func parseLine(line []byte) (client.Pair, error) {
-	key, value, end, err := formats.ParsePair(line)
+	key, value, end, err := jsonform.ParsePair(line)
 	return client.Pair{Key: key, Value: value, Expires: end}, err
 }
 

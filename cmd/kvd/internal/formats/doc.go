@@ -3,8 +3,7 @@
 // callback and reports invalid records with their position.
 // [OpenDump] reads the RDB files of Redis.
 //
-// The package also defines the JSON form of a pair, which "kvd export", "kvd get" and the HTTP
-// front end share.
+// Package jsonform defines the records of JSON Lines.
 //
 // In the JSON forms {"k":"v"} and [["k","v"]], a number or a boolean is imported as its text. In a
 // command file, SET accepts EX, PX, EXAT and PXAT, and binary data uses escapes such as "\xff".

@@ -10,6 +10,7 @@ import (
 	"unicode/utf8"
 
 	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/jsonform"
 )
 
 // jsonReader reads objects whose members are pairs, and arrays whose elements are either JSON Lines
@@ -26,7 +27,7 @@ func (j *jsonReader) next() (Pair, error) {
 	for {
 		b, err := j.skipSpace()
 		if errors.Is(err, io.EOF) && j.within != 0 {
-			return Pair{}, j.fatalError("the file ends in the middle of " + kindOfJSON(j.within))
+			return Pair{}, j.truncated()
 		}
 		if err != nil {
 			return Pair{}, err
@@ -113,7 +114,7 @@ func parseElement(raw []byte) (it Pair, err error) {
 		return it, err
 	}
 	if raw[0] != '[' {
-		return ParseRecord(raw)
+		return parseRecord(raw)
 	}
 
 	var both []json.RawMessage
@@ -138,7 +139,7 @@ func parseText(raw []byte) ([]byte, error) {
 	}
 	switch raw[0] {
 	case '"':
-		return unquote(raw)
+		return jsonform.Unquote(raw)
 	case '{', '[', 'n':
 		return nil, fmt.Errorf("%s is not a string; convert the values with "+
 			"jq 'map_values(tostring)'", display.Abbreviate(raw))
@@ -151,7 +152,7 @@ func checkJSON(raw []byte) error {
 	case len(raw) > maxPairBytes:
 		return fmt.Errorf("JSON value is longer than %d bytes", maxPairBytes)
 	case !utf8.Valid(raw):
-		return errors.New(notText)
+		return errors.New(jsonform.NotText)
 	case !json.Valid(raw):
 		return fmt.Errorf("%s is not valid JSON", display.Abbreviate(raw))
 	}
@@ -183,7 +184,7 @@ func (j *jsonReader) value() ([]byte, error) {
 
 		b, err := j.text.read()
 		if errors.Is(err, io.EOF) {
-			return nil, j.fatalError("the file ends in the middle of " + kindOfJSON(j.within))
+			return nil, j.truncated()
 		}
 		if err != nil {
 			return nil, err
@@ -233,4 +234,8 @@ func (j *jsonReader) skipSpace() (byte, error) {
 func (j *jsonReader) fatalError(reason string) error {
 	return &pairError{line: j.text.line, column: j.text.column, last: true,
 		reason: "invalid JSON: " + reason}
+}
+
+func (j *jsonReader) truncated() error {
+	return j.fatalError("the file ends in the middle of " + jsonform.KindOf(j.within))
 }

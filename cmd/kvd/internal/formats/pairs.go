@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm"
 )
 
@@ -110,7 +111,7 @@ func detectFormat(name string, r *bufio.Reader, table bool) (string, error) {
 		return JSON, nil
 	case ext == ".jsonl", ext == ".ndjson":
 		return JSONL, nil
-	case string(start) == strings.TrimSpace(IncompleteLine): // it is no object of pairs
+	case string(start) == strings.TrimSpace(jsonform.IncompleteLine): // it is no object of pairs
 		return JSONL, nil
 	case start[0] == '{':
 		return detectObjectFormat(start), nil
@@ -157,19 +158,15 @@ func detectObjectFormat(start []byte) string {
 		return JSONL
 	}
 
-	var fields [len(fieldNames)]bool
+	var hasKey, hasValue bool
 	for d.More() {
 		name, err := d.Token()
 		if err != nil {
 			break
 		}
 
-		i := slices.IndexFunc(fieldNames[:], func(field string) bool {
-			return strings.EqualFold(field, fmt.Sprint(name))
-		})
-		if i >= 0 {
-			fields[i] = true
-		}
+		hasKey = hasKey || jsonform.IsKeyField(fmt.Sprint(name))
+		hasValue = hasValue || jsonform.IsValueField(fmt.Sprint(name))
 
 		var value json.RawMessage
 		if d.Decode(&value) != nil {
@@ -177,8 +174,6 @@ func detectObjectFormat(start []byte) string {
 		}
 	}
 
-	hasKey := fields[fieldKey] || fields[fieldKeyBase64]
-	hasValue := fields[fieldValue] || fields[fieldValueBase64]
 	_, err := d.Token() // the end of the object
 	isComplete := err == nil
 	if isComplete {
@@ -290,7 +285,7 @@ type Pair struct {
 	File    string    // path relative to the imported directory, if any
 	Size    int64
 	// Siblings are the older values of the key that are concurrent with Value, the newest first.
-	Siblings []Sibling
+	Siblings []jsonform.Sibling
 	// IsRaw means that the pair is stored as it is, even if it has the form of a part or of the
 	// root of a large hash. It is set for every pair with siblings.
 	IsRaw bool

@@ -9,6 +9,7 @@ import (
 	"unicode/utf8"
 
 	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/cmd/kvd/internal/redis"
 	"kvd/cmd/kvd/internal/redis/resp"
 )
@@ -32,7 +33,7 @@ func (r *redisReader) next() (Pair, error) {
 // parseSet returns the pair that the command in line would write at the time now.
 func parseSet(line []byte, now time.Time) (it Pair, err error) {
 	if !utf8.Valid(line) {
-		return it, errors.New(notText + `; write binary data as "\xff"`)
+		return it, errors.New(jsonform.NotText + `; write binary data as "\xff"`)
 	}
 
 	words, err := resp.SplitWords(line)

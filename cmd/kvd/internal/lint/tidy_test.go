@@ -32,6 +32,9 @@ const belowCore = "cas|dynamo|eviction|feed|invariants|linear|member|register|se
 // values are the packages of replication that clients and commands share with nodes.
 const values = "access|client|fields|localtxn|ring|stats|version|wire"
 
+// notForWeb are the command line and the other front ends, which the HTTP front end does not need.
+const notForWeb = "cmd/kvd/internal/(cli|formats|memcached|rdb|redis|script)"
+
 // forbiddenImports lists the directions in which non-test files must not import. Both sides are
 // regular expressions for a directory, and include the packages below it.
 var forbiddenImports = []struct{ from, to string }{
@@ -58,6 +61,7 @@ var forbiddenImports = []struct{ from, to string }{
 	{"replication/internal/(linear/(attempt|floor)|feed|feed/capture|sender|dynamo/verdict)$",
 		"lsm$|replication$|replication/internal"},
 	{"replication/internal/linear/floor", "replication/(client|access)"},
+	{"cmd/kvd/internal/web", notForWeb}, // TestTidyWebDependencies also follows indirect imports
 	{"bench$", "lsm$|replication|netquic|cmd"},
 }
 
@@ -149,6 +153,33 @@ func TestTidyImports(t *testing.T) {
 				}
 			}
 		}
+	}
+}
+
+func TestTidyWebDependencies(t *testing.T) {
+	forbidden := pathPattern(t, `^(`+notForWeb+`)(/|$)`)
+	imports := map[string][]string{}
+	for _, s := range sources(t) {
+		for _, spec := range s.file.Imports {
+			if dir, ours := strings.CutPrefix(strings.Trim(spec.Path.Value, `"`), "kvd/"); ours && !s.isTest {
+				imports[s.dir()] = append(imports[s.dir()], dir)
+			}
+		}
+	}
+
+	reached := []string{"cmd/kvd/internal/web"}
+	for i := 0; i < len(reached); i++ {
+		for _, dir := range imports[reached[i]] {
+			switch {
+			case forbidden.MatchString(dir):
+				t.Errorf("web depends on %s through %s", dir, reached[i])
+			case !slices.Contains(reached, dir):
+				reached = append(reached, dir)
+			}
+		}
+	}
+	if len(reached) == 1 {
+		t.Error("found no imports of web")
 	}
 }
 

@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"slices"
 
-	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/replication/localtxn"
 )
@@ -147,7 +147,7 @@ func readHash(ctx context.Context, from side, key []byte) ([]hashpages.Field, lo
 				continue
 			}
 			states[i] = localtxn.Held{Value: v.All[0], Version: v.Version}
-			if expires := cli.ExpiryOf(v, 0); !expires.IsZero() {
+			if expires := frontend.ExpiryOf(v, 0); !expires.IsZero() {
 				states[i].Expires = expires.UnixMilli()
 			}
 		}

@@ -5,7 +5,7 @@ import (
 	"hash/maphash"
 	"time"
 
-	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 )
 
@@ -19,7 +19,7 @@ type value struct {
 // The zero time keeps all.
 func valuesOf(v client.Values, now time.Time) (values []value) {
 	for i := len(v.All) - 1; i >= 0; i-- {
-		if expires := cli.ExpiryOf(v, i); expires.IsZero() || expires.After(now) {
+		if expires := frontend.ExpiryOf(v, i); expires.IsZero() || expires.After(now) {
 			values = append(values, value{v.All[i], expires})
 		}
 	}
@@ -64,7 +64,7 @@ type targetState struct {
 func targetStateOf(v client.Values) targetState {
 	return targetState{digest: digestOfRead(v), context: bytes.Clone(v.Context),
 		revision: v.Revision, readAt: v.ReadAt, receivedAt: time.Now(), bytes: bytesOf(v),
-		version: v.Version, expires: cli.ExpiryOf(v, 0)}
+		version: v.Version, expires: frontend.ExpiryOf(v, 0)}
 }
 
 // clockAt estimates the target's clock at a time of the mirror's clock.

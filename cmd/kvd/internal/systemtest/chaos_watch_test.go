@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -160,7 +160,7 @@ type killedWatcher struct {
 	bucket string
 	addrs  atomic.Value // of the members, as for --addr
 
-	copy                  [ring.Partitions]map[string]formats.ValuesJSON // by the JSON of the key
+	copy                  [ring.Partitions]map[string]jsonform.ValuesJSON // by the JSON of the key
 	kills, events, resets int64
 	obstacle              string // the latest one
 }
@@ -224,8 +224,8 @@ func (w *killedWatcher) watch(ctx context.Context, flags ...string) error {
 
 func (w *killedWatcher) apply(text []byte) {
 	var line struct {
-		formats.ValuesJSON
-		formats.BatchEndJSON
+		jsonform.ValuesJSON
+		jsonform.BatchEndJSON
 		Deleted   bool
 		Partition ring.Partition
 	}
@@ -236,14 +236,14 @@ func (w *killedWatcher) apply(text []byte) {
 		w.obstacle = line.Obstacle
 	}
 	for _, part := range line.Reset {
-		w.copy[part] = map[string]formats.ValuesJSON{}
+		w.copy[part] = map[string]jsonform.ValuesJSON{}
 		w.resets++
 	}
 	if line.Key == nil && line.KeyBase64 == nil {
 		return
 	}
 	w.events++
-	key := pairText(formats.PairJSON{Key: line.Key, KeyBase64: line.KeyBase64})
+	key := pairText(jsonform.PairJSON{Key: line.Key, KeyBase64: line.KeyBase64})
 	if line.Deleted {
 		delete(w.copy[line.Partition], key)
 	} else {
@@ -251,14 +251,14 @@ func (w *killedWatcher) apply(text []byte) {
 	}
 }
 
-func pairText(p formats.PairJSON) string {
+func pairText(p jsonform.PairJSON) string {
 	text, _ := json.Marshal(p)
 	return string(text)
 }
 
 // sortedLines returns a line for each value. Without isComplete, it omits all but the latest value
 // of each key, as an export does.
-func sortedLines(keys []formats.ValuesJSON, isComplete bool) (lines []string) {
+func sortedLines(keys []jsonform.ValuesJSON, isComplete bool) (lines []string) {
 	for _, v := range keys {
 		lines = append(lines, pairText(v.PairJSON))
 		for i := 0; isComplete && i < len(v.Siblings); i++ {
@@ -270,7 +270,7 @@ func sortedLines(keys []formats.ValuesJSON, isComplete bool) (lines []string) {
 }
 
 // read returns the keys of the bucket as a command prints them.
-func (w *killedWatcher) read(args ...string) (keys []formats.ValuesJSON) {
+func (w *killedWatcher) read(args ...string) (keys []jsonform.ValuesJSON) {
 	cmd := kvdCommand(slices.Concat(args, []string{"--prefix", w.bucket + "/"}, w.clientFlags())...)
 	var stderr strings.Builder
 	cmd.Stderr = &stderr
@@ -279,7 +279,7 @@ func (w *killedWatcher) read(args ...string) (keys []formats.ValuesJSON) {
 		w.g.t.Fatalf("kvd %s: %v: %s", args[0], err, &stderr)
 	}
 	for line := range bytes.Lines(out) {
-		var v formats.ValuesJSON
+		var v jsonform.ValuesJSON
 		if err := json.Unmarshal(line, &v); err != nil {
 			w.g.t.Fatal(err)
 		}
@@ -300,7 +300,7 @@ func (w *killedWatcher) compareWithExport() {
 	}
 	t.Logf("the watcher of %s was current after %v; last obstacle: %s", w.bucket,
 		time.Since(began).Round(time.Millisecond), w.obstacle)
-	var keys []formats.ValuesJSON
+	var keys []jsonform.ValuesJSON
 	for _, part := range w.copy {
 		keys = slices.AppendSeq(keys, maps.Values(part))
 	}

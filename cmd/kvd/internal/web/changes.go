@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/connlimit"
-	"kvd/cmd/kvd/internal/formats"
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm/budget"
 	"kvd/replication/client"
 )
@@ -83,7 +83,7 @@ func feedQueryOf(q url.Values, header http.Header) (f feedQuery, err error) {
 
 	// An EventSource reconnects to its original URL, so the header is the later position.
 	cursor := cmp.Or(header.Get("Last-Event-ID"), q.Get("cursor"))
-	f.cursor, err = formats.ParseCursor(cursor)
+	f.cursor, err = jsonform.ParseCursor(cursor)
 	if err != nil {
 		return f, badRequest("the cursor is corrupt; omit it to start again with all keys")
 	}
@@ -137,9 +137,9 @@ func (h handler) sendBatch(ctx context.Context, w http.ResponseWriter, f feedQue
 		return err
 	}
 
-	end := formats.MakeBatchEndJSON(&batch)
+	end := jsonform.MakeBatchEndJSON(&batch)
 	end.Reset = batch.Reset
-	respondStream(w, http.StatusOK, linesType, nil, func(out *formats.JSONWriter) error {
+	respondStream(w, http.StatusOK, linesType, nil, func(out *jsonform.JSONWriter) error {
 		for i := range batch.Keys {
 			_ = out.Change(&batch.Keys[i]) // the next call returns the same error
 		}
@@ -193,15 +193,15 @@ func (s *eventStream) send(batch *client.Changes) error {
 		defer context.AfterFunc(s.draining, s.disconnect)()
 	}
 
-	lines := formats.NewJSONWriter(s.out)
+	lines := jsonform.NewJSONWriter(s.out)
 	if len(batch.Reset) > 0 {
-		s.event(func() error { return lines.Object(formats.ResetJSON{Reset: batch.Reset}) })
+		s.event(func() error { return lines.Object(jsonform.ResetJSON{Reset: batch.Reset}) })
 	}
 	for i := range batch.Keys {
 		s.event(func() error { return lines.Change(&batch.Keys[i]) })
 	}
 
-	end := formats.MakeBatchEndJSON(batch)
+	end := jsonform.MakeBatchEndJSON(batch)
 	_, _ = io.WriteString(s.out, "id: "+end.Cursor+"\n")
 	s.event(func() error { return lines.Object(end) })
 	if err := s.out.Flush(); err != nil {

@@ -14,9 +14,9 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/connlimit"
-	"kvd/cmd/kvd/internal/formats"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm/budget"
 	"kvd/replication/access"
 	"kvd/replication/client"
@@ -25,7 +25,7 @@ import (
 )
 
 type changeLine struct {
-	formats.ValuesJSON
+	jsonform.ValuesJSON
 	Deleted   bool           `json:"deleted"`
 	Partition ring.Partition `json:"partition"`
 }
@@ -33,7 +33,7 @@ type changeLine struct {
 // feedLine is any line of a change feed, with the ID of its event.
 type feedLine struct {
 	changeLine
-	formats.BatchEndJSON
+	jsonform.BatchEndJSON
 	failure
 	id string
 }

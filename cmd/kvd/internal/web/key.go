@@ -7,7 +7,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 )
@@ -45,7 +45,7 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 		respond(w, http.StatusOK, typeOf(v.All[0]), v.All[0])
 	default:
 		respondStream(w, http.StatusMultipleChoices, jsonType, nil,
-			func(out *formats.JSONWriter) error { return out.Values(h.key, v) })
+			func(out *jsonform.JSONWriter) error { return out.Values(h.key, v) })
 	}
 
 	return nil

@@ -16,7 +16,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/replication/client"
 )
 
@@ -89,7 +89,7 @@ func (h handler) list(w http.ResponseWriter, r *http.Request) error {
 	w.Header().Set("Content-Type", linesType)
 	to := &listWriter{w: w, control: http.NewResponseController(w)}
 	out := bufio.NewWriterSize(to, streamBytes)
-	lines := formats.NewJSONWriter(out)
+	lines := jsonform.NewJSONWriter(out)
 	_, err = h.scan(r, l, func(key []byte, v client.Values) error {
 		return l.writeLine(lines, key, v)
 	})
@@ -112,7 +112,7 @@ func (h handler) list(w http.ResponseWriter, r *http.Request) error {
 func (h handler) listPage(w http.ResponseWriter, r *http.Request, l listing) error {
 	l.limit = cmp.Or(l.limit, defaultPageKeys)
 	page := reservedBuffer{ctx: r.Context(), account: h.account, cost: ownCost, limit: math.MaxInt}
-	lines := formats.NewJSONWriter(&page)
+	lines := jsonform.NewJSONWriter(&page)
 
 	// The JSON line of a value can be much larger than the value. Values that fill a page by
 	// themselves are therefore kept unencoded, in lastKey and last, and encoded while the response
@@ -148,7 +148,7 @@ func (h handler) listPage(w http.ResponseWriter, r *http.Request, l listing) err
 		w.Header().Set("Next-Cursor", base64.RawURLEncoding.EncodeToString(next))
 	}
 
-	respondStream(w, http.StatusOK, linesType, page.bytes, func(out *formats.JSONWriter) error {
+	respondStream(w, http.StatusOK, linesType, page.bytes, func(out *jsonform.JSONWriter) error {
 		if lastKey == nil {
 			return nil
 		}
@@ -164,7 +164,7 @@ func valueBytes(v client.Values) (n int) {
 	return n
 }
 
-func (l *listing) writeLine(out *formats.JSONWriter, key []byte, v client.Values) error {
+func (l *listing) writeLine(out *jsonform.JSONWriter, key []byte, v client.Values) error {
 	if l.keysOnly {
 		return out.Key(key)
 	}

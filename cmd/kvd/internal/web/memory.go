@@ -10,7 +10,7 @@ import (
 	"strconv"
 	"strings"
 
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm/budget"
 	"kvd/replication/wire"
 )
@@ -201,9 +201,9 @@ func (b *headBuffer) Write(p []byte) (int, error) {
 // respondStream writes a response that consists of prefix and the output of encode. A large one is
 // encoded twice, first for its length, and is never held in memory as a whole.
 func respondStream(w http.ResponseWriter, status int, contentType string, prefix []byte,
-	encode func(*formats.JSONWriter) error) {
+	encode func(*jsonform.JSONWriter) error) {
 	var head headBuffer
-	_ = encode(formats.NewJSONWriter(&head)) // only the writer can fail
+	_ = encode(jsonform.NewJSONWriter(&head)) // only the writer can fail
 	w.Header().Set("Content-Type", contentType)
 	w.Header().Set("Content-Length", strconv.Itoa(len(prefix)+head.count))
 	w.WriteHeader(status)
@@ -214,6 +214,6 @@ func respondStream(w http.ResponseWriter, status int, contentType string, prefix
 		return
 	}
 	out := bufio.NewWriterSize(w, streamBytes)
-	_ = encode(formats.NewJSONWriter(out))
+	_ = encode(jsonform.NewJSONWriter(out))
 	_ = out.Flush()
 }

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/cmd/kvd/internal/formats"
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/jsonform"
 )
 
 func hasKey(path string) bool { return path == pathOfKey || path == pathOfCounter }
@@ -95,9 +95,9 @@ func TestOpenAPIReferencesResolve(t *testing.T) {
 
 func TestOpenAPISchemasHaveTheFieldsOfTheCode(t *testing.T) {
 	want := map[string][]string{}
-	for name, v := range map[string]any{"Error": failure{}, "Pair": formats.ValuesJSON{},
-		"TxnResult": formats.TxnResultJSON{}, "KeyState": formats.KeyStateJSON{},
-		"Change": changeLine{}, "BatchEnd": formats.BatchEndJSON{}} {
+	for name, v := range map[string]any{"Error": failure{}, "Pair": jsonform.ValuesJSON{},
+		"TxnResult": jsonform.TxnResultJSON{}, "KeyState": jsonform.KeyStateJSON{},
+		"Change": changeLine{}, "BatchEnd": jsonform.BatchEndJSON{}} {
 		for _, f := range reflect.VisibleFields(reflect.TypeOf(v)) {
 			if tag, _, _ := strings.Cut(f.Tag.Get("json"), ","); tag != "" {
 				want[name] = append(want[name], tag)
@@ -106,7 +106,7 @@ func TestOpenAPISchemasHaveTheFieldsOfTheCode(t *testing.T) {
 	}
 	for name, text := range map[string]string{"Txn": `{"?":1}`, "Check": `{"checks":[{"?":1}]}`,
 		"Read": `{"reads":[{"?":1}]}`, "Write": `{"writes":[{"?":1}]}`} {
-		_, err := formats.ParseTxn([]byte(text))
+		_, err := jsonform.ParseTxn([]byte(text))
 		_, fields, _ := strings.Cut(err.Error(), "valid fields: ")
 		want[name] = strings.Split(fields, ", ")
 	}

@@ -7,7 +7,7 @@ import (
 	"net/http"
 	"strconv"
 
-	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 )
@@ -22,7 +22,7 @@ func (h handler) transact(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	txn, err := formats.ParseTxn(body)
+	txn, err := jsonform.ParseTxn(body)
 	if err != nil {
 		return badRequest("invalid transaction: %v; nothing was written", err)
 	}
@@ -45,7 +45,7 @@ func (h handler) transact(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	respondStream(w, status, jsonType, nil,
-		func(out *formats.JSONWriter) error { return out.TxnResult(txn, result, err) })
+		func(out *jsonform.JSONWriter) error { return out.TxnResult(txn, result, err) })
 	return nil
 }
 

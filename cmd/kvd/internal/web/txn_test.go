@@ -10,9 +10,9 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/cmd/kvd/internal/formats"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -48,7 +48,7 @@ func TestTransaction(t *testing.T) {
 		const a, b = `"key":"atomic/{t}a"`, `"key_b64":"YXRvbWljL3t0ff8="` // atomic/{t}\xff
 		create := `{"checks":[{` + a + `,"exists":false}],"reads":[{` + a + `}],
 			"writes":[{` + a + `,"value":""},{` + b + `,"value_b64":"/wA=","ttl":60}]}`
-		var created formats.TxnResultJSON
+		var created jsonform.TxnResultJSON
 		body := c.post(t, pathOfTxn, create, 200, `{"reads":[{`+a+`,"version":"0","revision":N}],"writes":[{`+a+
 			`,"version":N,"revision":N},{`+b+`,"expires":"2000-01-01T00:01:`)
 		if err := json.Unmarshal([]byte(body), &created); err != nil || t.Failed() {

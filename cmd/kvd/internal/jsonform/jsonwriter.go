@@ -1,4 +1,4 @@
-package formats
+package jsonform
 
 import (
 	"bytes"
@@ -10,7 +10,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 )
 
@@ -57,7 +57,7 @@ func (w *JSONWriter) Pair(key, value []byte, end time.Time) error {
 	return w.err
 }
 
-// Raw writes a line from which ParseRecord returns a Pair with IsRaw.
+// Raw writes a line from which ParseRecord returns a Record with IsRaw.
 func (w *JSONWriter) Raw(key []byte, v client.Values) error {
 	w.values(key, v)
 	if len(v.All) == 1 { // siblings imply it
@@ -69,14 +69,14 @@ func (w *JSONWriter) Raw(key []byte, v client.Values) error {
 
 // values writes a ValuesJSON without its closing brace.
 func (w *JSONWriter) values(key []byte, v client.Values) {
-	w.pair(key, v.All[0], cli.ExpiryOf(v, 0))
+	w.pair(key, v.All[0], frontend.ExpiryOf(v, 0))
 	for i := 1; i < len(v.All); i++ {
 		if i == 1 {
 			w.text(`,"siblings":[`)
 		} else {
 			w.text(",")
 		}
-		w.pair(key, v.All[i], cli.ExpiryOf(v, i))
+		w.pair(key, v.All[i], frontend.ExpiryOf(v, i))
 		w.text("}")
 	}
 	if len(v.All) > 1 {

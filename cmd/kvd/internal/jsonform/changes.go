@@ -1,4 +1,4 @@
-package formats
+package jsonform
 
 import (
 	"encoding/base64"

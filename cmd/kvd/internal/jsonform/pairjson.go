@@ -1,4 +1,4 @@
-package formats
+package jsonform
 
 import (
 	"bytes"
@@ -13,8 +13,8 @@ import (
 	"unicode/utf16"
 	"unicode/utf8"
 
-	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -60,6 +60,20 @@ func ExpiringPairJSON(key, value []byte, end time.Time) PairJSON {
 	return p
 }
 
+// NotText is the message for input that is not valid UTF-8.
+const NotText = "invalid text encoding; specify --encoding (such as windows-1252) or save the " +
+	"file as UTF-8"
+
+// Record is a parsed line of JSON Lines.
+type Record struct {
+	Key     []byte
+	Value   []byte
+	Expires time.Time // zero if the value does not expire
+	// Siblings are the older values of the key that are concurrent with Value, the newest first.
+	Siblings []Sibling
+	IsRaw    bool // the record has "raw":true, or siblings
+}
+
 // Sibling is one of the concurrent values of a key.
 type Sibling struct {
 	Value   []byte
@@ -80,15 +94,15 @@ func ParsePair(line []byte) (key, value []byte, end time.Time, err error) {
 }
 
 // ParseRecord parses one JSON Lines record, which has the form of a ValuesJSON.
-func ParseRecord(line []byte) (Pair, error) {
+func ParseRecord(line []byte) (Record, error) {
 	switch {
 	case !utf8.Valid(line):
-		return Pair{}, errors.New(notText + "; put binary data in key_b64 or value_b64")
+		return Record{}, errors.New(NotText + "; put binary data in key_b64 or value_b64")
 	case len(line) == 0 || line[0] != '{':
-		return Pair{}, fmt.Errorf("invalid record: %s is not a JSON object",
+		return Record{}, fmt.Errorf("invalid record: %s is not a JSON object",
 			display.Abbreviate(line))
 	case !json.Valid(line):
-		return Pair{}, notJSON(line)
+		return Record{}, notJSON(line)
 	}
 
 	p, siblings, err := parseObject(line)
@@ -96,7 +110,7 @@ func ParseRecord(line []byte) (Pair, error) {
 		p.Siblings, err = parseSiblings(p.Key, siblings)
 	}
 	if err != nil {
-		return Pair{}, err
+		return Record{}, err
 	}
 	p.IsRaw = p.IsRaw || len(p.Siblings) > 0
 	return p, nil
@@ -105,7 +119,7 @@ func ParseRecord(line []byte) (Pair, error) {
 // parseObject parses a valid JSON object, except for the array of its siblings, which it returns as
 // it is. It splits the object into its members itself, because json.Unmarshal would silently accept
 // a duplicate field.
-func parseObject(object []byte) (p Pair, siblings []byte, err error) {
+func parseObject(object []byte) (p Record, siblings []byte, err error) {
 	var fields pairFields
 	for name, raw, rest := nextMember(object[1:]); name != nil; name, raw, rest = nextMember(rest) {
 		switch {
@@ -249,19 +263,36 @@ const (
 
 var fieldNames = [...]string{"key", "key_b64", "value", "value_b64", "expires"}
 
+// fieldOf returns the field with the given name, in any case, or -1.
+func fieldOf(name string) int {
+	return slices.IndexFunc(fieldNames[:], func(field string) bool {
+		return strings.EqualFold(field, name)
+	})
+}
+
+// IsKeyField reports whether a member with the given name holds the key of a record.
+func IsKeyField(name string) bool {
+	field := fieldOf(name)
+	return field == fieldKey || field == fieldKeyBase64
+}
+
+// IsValueField reports whether a member with the given name holds the value of a record.
+func IsValueField(name string) bool {
+	field := fieldOf(name)
+	return field == fieldValue || field == fieldValueBase64
+}
+
 // pairFields holds the fields of a JSON record. An absent field is nil.
 type pairFields [len(fieldNames)][]byte
 
 // set stores one member, given as raw JSON.
 func (p *pairFields) set(name, raw []byte) error {
-	text, err := unquote(name)
+	text, err := Unquote(name)
 	if err != nil {
 		return err
 	}
 
-	i := slices.IndexFunc(fieldNames[:], func(field string) bool {
-		return strings.EqualFold(field, string(text))
-	})
+	i := fieldOf(string(text))
 	switch {
 	case i < 0:
 		return fmt.Errorf("unknown field %q", text)
@@ -270,10 +301,10 @@ func (p *pairFields) set(name, raw []byte) error {
 	case string(raw) == "null":
 		return nil
 	case raw[0] != '"' && i == fieldExpires:
-		return errors.New(notTime([]byte(kindOfJSON(raw[0]))))
+		return errors.New(notTime([]byte(KindOf(raw[0]))))
 	case raw[0] != '"':
 		return fmt.Errorf("%s is %s but must be a string; convert it with jq -c '.%s |= tostring'",
-			name, kindOfJSON(raw[0]), text)
+			name, KindOf(raw[0]), text)
 	}
 
 	if i == fieldKeyBase64 || i == fieldValueBase64 {
@@ -283,12 +314,12 @@ func (p *pairFields) set(name, raw []byte) error {
 		}
 		return err
 	}
-	p[i], err = unquote(raw)
+	p[i], err = Unquote(raw)
 	return err
 }
 
-// kindOfJSON names the type of a JSON value from its first byte.
-func kindOfJSON(first byte) string {
+// KindOf names the type of a JSON value from its first byte.
+func KindOf(first byte) string {
 	switch first {
 	case 't', 'f':
 		return "a boolean"
@@ -300,12 +331,12 @@ func kindOfJSON(first byte) string {
 	return "a number"
 }
 
-// unquote returns the text that a JSON string stands for.
-func unquote(raw []byte) ([]byte, error) {
+// Unquote returns the text that a JSON string stands for.
+func Unquote(raw []byte) ([]byte, error) {
 	if bytes.IndexByte(raw, '\\') < 0 {
 		return append([]byte{}, raw[1:len(raw)-1]...), nil
 	}
-	if half := loneSurrogate(raw); half != "" {
+	if half := LoneSurrogate(raw); half != "" {
 		return nil, fmt.Errorf("%s is an unpaired surrogate; put binary data in key_b64 or "+
 			"value_b64", half)
 	}
@@ -334,13 +365,16 @@ func (p *pairFields) pair() (key, value []byte, err error) {
 }
 
 // end returns the expiry time, or zero if there is none.
-func (p *pairFields) end() (time.Time, error) {
-	if p[fieldExpires] == nil {
+func (p *pairFields) end() (time.Time, error) { return ParseExpires(p[fieldExpires]) }
+
+// ParseExpires parses the text of an expiry time. It returns the zero time for nil.
+func ParseExpires(text []byte) (time.Time, error) {
+	if text == nil {
 		return time.Time{}, nil
 	}
-	t, err := parseTime(string(p[fieldExpires]))
+	t, err := parseTime(string(text))
 	if err != nil || t.UnixMilli() > wire.MaxExpires {
-		return t, errors.New(notTime(p[fieldExpires]))
+		return t, errors.New(notTime(text))
 	}
 	return t, nil
 }
@@ -370,9 +404,9 @@ func notTime(expires []byte) string {
 		"than the year 9999", display.Abbreviate(expires))
 }
 
-// loneSurrogate returns the first escape in well-formed JSON text that is one half of a surrogate
+// LoneSurrogate returns the first escape in well-formed JSON text that is one half of a surrogate
 // pair without the other, or "" if there is none. The decoder would replace it by U+FFFD.
-func loneSurrogate(line []byte) string {
+func LoneSurrogate(line []byte) string {
 	const escapeBytes = len(`\uXXXX`)
 	for i := 0; i < len(line); i++ {
 		if line[i] != '\\' {
@@ -415,9 +449,9 @@ type ValuesJSON struct {
 
 // MakeValuesJSON returns the JSON form of a read that has found at least one value.
 func MakeValuesJSON(key []byte, v client.Values) ValuesJSON {
-	j := ValuesJSON{PairJSON: ExpiringPairJSON(key, v.All[0], cli.ExpiryOf(v, 0))}
+	j := ValuesJSON{PairJSON: ExpiringPairJSON(key, v.All[0], frontend.ExpiryOf(v, 0))}
 	for i := 1; i < len(v.All); i++ {
-		j.Siblings = append(j.Siblings, ExpiringPairJSON(key, v.All[i], cli.ExpiryOf(v, i)))
+		j.Siblings = append(j.Siblings, ExpiringPairJSON(key, v.All[i], frontend.ExpiryOf(v, i)))
 	}
 	return j
 }

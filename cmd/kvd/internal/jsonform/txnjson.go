@@ -1,4 +1,4 @@
-package formats
+package jsonform
 
 import (
 	"bytes"
@@ -24,7 +24,7 @@ import (
 func ParseTxn(text []byte) (t client.Txn, err error) {
 	text = bytes.TrimPrefix(text, []byte("\ufeff")) // some editors add a byte order mark
 	if !utf8.Valid(text) {
-		return t, errors.New(notText + "; put binary data in key_b64 or value_b64")
+		return t, errors.New(NotText + "; put binary data in key_b64 or value_b64")
 	}
 	if err := json.Unmarshal(text, new(json.RawMessage)); err != nil {
 		return t, fmt.Errorf("invalid JSON: %w", err)
