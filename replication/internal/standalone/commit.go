@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 
 	"kvd/lsm"
 	"kvd/replication/internal/cas"
@@ -16,21 +17,36 @@ import (
 //
 //   - versions.mu serializes the assignment of versions. Only the keys of linearizable buckets have
 //     versions; see versions.go.
-//   - conversion.mu is a read-write lock that every write holds. It is named for the conversion of
-//     the node to a cluster member (convert.go), but is used whether or not one is in progress.
+//   - Store.writes is a read-write lock that every write holds.
 type isolation int
 
 const (
 	// blind excludes only exclusive transactions and the steps of a conversion, by read-locking
-	// conversion.mu. It is for writes of unversioned keys that do not depend on stored data.
+	// Store.writes. It is for writes of unversioned keys that do not depend on stored data.
 	blind isolation = iota
 	// ordered also excludes other ordered transactions, by holding versions.mu. Only an ordered
 	// transaction may assign versions.
 	ordered
-	// exclusive excludes all other writes, by locking conversion.mu. It is for a read-modify-write
+	// exclusive excludes all other writes, by locking Store.writes. It is for a read-modify-write
 	// of an unversioned key, and for the expiry sweep.
 	exclusive
 )
+
+// writeLock is held by every write until it is visible. Its exclusive holder therefore sees no
+// write in progress, and may change what writes must respect: the [bucketConfig] and the progress
+// of a [conversion].
+type writeLock struct {
+	sync.RWMutex
+	err error // if set, all writes fail with it
+	// publishedErr is a copy of err for Store.Rules, which takes no lock.
+	publishedErr atomic.Pointer[error]
+}
+
+// setErr replaces err. The caller holds the lock exclusively, or is opening the store.
+func (l *writeLock) setErr(err error) {
+	l.err = err
+	l.publishedErr.Store(&err)
+}
 
 // commit calls apply and then gives the batch the durability d. The callback fill reads what it
 // needs, and adds the writes to the batch.
@@ -79,11 +95,11 @@ func (s *Store) attempt(ctx context.Context, level isolation, fill func(*writeBa
 	}
 
 	if level == exclusive {
-		s.conversion.mu.Lock()
-		defer s.conversion.mu.Unlock()
+		s.writes.Lock()
+		defer s.writes.Unlock()
 	} else {
-		s.conversion.mu.RLock()
-		defer s.conversion.mu.RUnlock()
+		s.writes.RLock()
+		defer s.writes.RUnlock()
 	}
 	return s.applyLocked(ctx, level, b, fill)
 }
@@ -95,8 +111,8 @@ func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
 	switch {
 	case level == ordered && v.err != nil:
 		return v.err
-	case s.conversion.err != nil:
-		return s.conversion.err
+	case s.writes.err != nil:
+		return s.writes.err
 	}
 
 	switch err := fill(b); {
@@ -161,6 +177,7 @@ func (s *Store) newBatch() *writeBatch {
 	b := batchPool.Get().(*writeBatch)
 	b.store = s
 	b.conv = &s.conversion
+	b.buckets = &s.buckets
 	return b
 }
 
@@ -170,6 +187,7 @@ func (b *writeBatch) release() {
 		b.b.Reset()
 		b.store = nil
 		b.conv = nil
+		b.buckets = nil
 		b.err = nil
 		b.absences = nil
 		b.isConditional = false

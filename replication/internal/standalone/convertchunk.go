@@ -7,8 +7,6 @@ import (
 	"sync"
 
 	"kvd/lsm"
-	"kvd/lsm/kv"
-	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 
@@ -48,8 +46,8 @@ type chunk struct {
 	bytes  int
 	pairs  int
 	cursor []byte // of the conversion, when the chunk began
-	last   []byte // the last key that was read; guarded by conversion.mu
-	locked bool   // the overlay has locked conversion.mu
+	last   []byte // the last key that was read; guarded by Store.writes
+	locked bool   // the overlay has locked Store.writes
 
 	mu           sync.Mutex
 	written      map[string]struct{} // keys up to last whose copies are outdated; nil if too many
@@ -57,7 +55,7 @@ type chunk struct {
 }
 
 // noteWrite records a write of a key after the cursor, unless the chunk has yet to read that key.
-// The caller holds conversion.mu until the write is visible.
+// The caller holds Store.writes until the write is visible.
 func (c *chunk) noteWrite(key []byte) {
 	if bytes.Compare(key, c.last) > 0 {
 		return
@@ -80,17 +78,17 @@ func (c *chunk) noteWrite(key []byte) {
 func (s *Store) convertChunk(ctx context.Context, size int, yield func()) (pairs int, err error) {
 	conv := &s.conversion
 	c := &chunk{store: s, yield: yield, written: make(map[string]struct{})}
-	conv.mu.Lock()
+	s.writes.Lock()
 	conv.chunk = c
 	c.cursor = conv.cursor
 	c.last = conv.cursor
-	conv.mu.Unlock()
+	s.writes.Unlock()
 	defer func() {
 		if !c.locked {
-			conv.mu.Lock()
+			s.writes.Lock()
 		}
 		conv.chunk = nil
-		conv.mu.Unlock()
+		s.writes.Unlock()
 	}()
 
 	for more := true; more && c.bytes < size; yield() {
@@ -107,23 +105,23 @@ func (s *Store) convertChunk(ctx context.Context, size int, yield func()) (pairs
 	if err != nil {
 		return 0, err
 	}
-	conv.cursor = c.last // writeOverlay has left conv.mu locked
+	conv.cursor = c.last // writeOverlay has left Store.writes locked
 	return c.pairs, nil
 }
 
 // isCurrent reports whether the conversion still continues where the chunk began, and all written
-// keys have been recorded. The caller holds conversion.mu exclusively.
+// keys have been recorded. The caller holds Store.writes exclusively.
 func (c *chunk) isCurrent() bool {
 	conv := &c.store.conversion
-	isCopying := conv.err == nil && conv.self != "" && conv.phase == copying
+	isCopying := c.store.writes.err == nil && conv.self != "" && conv.phase == copying
 	return isCopying && bytes.Equal(conv.cursor, c.cursor) && c.written != nil
 }
 
 // readPage adds the next keys to the chunk, and reports whether more may follow.
 func (c *chunk) readPage() (more bool, err error) {
 	conv := &c.store.conversion
-	conv.mu.Lock()
-	defer conv.mu.Unlock()
+	c.store.writes.Lock()
+	defer c.store.writes.Unlock()
 
 	if !c.isCurrent() {
 		return false, errChunkCanceled
@@ -139,7 +137,7 @@ func (c *chunk) readPage() (more bool, err error) {
 	for pairs < maxPagePairs && size < maxPageBytes && it.Next() {
 		b := &c.parts[ring.PartitionOf(it.Key())]
 		before := b.Bytes()
-		conv.copyCurrent(b, it)
+		conv.copier.copyCurrent(b, it)
 		pairs++
 		size = size + b.Bytes() - before
 		last = append(last[:0], it.Key()...)
@@ -170,11 +168,10 @@ func (c *chunk) writeTables(w lsm.IngestWriter) (err error) {
 }
 
 // writeOverlay adds the current copies of the written keys and the new cursor to b. If it succeeds,
-// it returns with conversion.mu locked, so that no further write precedes the end of the ingestion.
+// it returns with Store.writes locked, so that no further write precedes the end of the ingestion.
 func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error {
-	conv := &c.store.conversion
 	for round := 1; !c.locked; round++ {
-		conv.mu.Lock() // the recorded writes are then visible
+		c.store.writes.Lock() // the recorded writes are then visible
 		written := c.written
 		isCurrent := c.isCurrent()
 		c.written = make(map[string]struct{})
@@ -182,7 +179,7 @@ func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error
 		isCanceled := !isCurrent || (round == maxRounds && len(written) > maxLockedKeys)
 		c.locked = !isCanceled && (len(written) <= maxPagePairs || round == maxRounds)
 		if !c.locked {
-			conv.mu.Unlock()
+			c.store.writes.Unlock()
 		}
 		if isCanceled {
 			return errChunkCanceled
@@ -199,7 +196,7 @@ func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error
 		}
 	}
 
-	record := conv.record()
+	record := c.store.record()
 	record.cursor = c.last
 	record.saveTo(b)
 	return nil
@@ -212,15 +209,15 @@ func (c *chunk) copyAgain(b *lsm.Batch, key []byte) error {
 		return errChunkCanceled // clients have rewritten more data than a whole chunk holds
 	}
 	if !c.locked {
-		conv.mu.RLock()
-		defer conv.mu.RUnlock()
+		c.store.writes.RLock()
+		defer c.store.writes.RUnlock()
 	}
 	// The range holds only key. The time 0 includes expired values.
 	it := c.store.IterAt(key, append(key[:len(key):len(key)], 0), 0)
 	if it.Next() {
-		conv.copyCurrent(b, it)
+		conv.copier.copyCurrent(b, it)
 	} else {
-		kv.DeleteUnder(b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key)
+		deleteCopy(b, key)
 	}
 	return it.Close()
 }

@@ -35,7 +35,7 @@ type changeFeed struct {
 	configured chan struct{} // wakes RecordExpiries
 	captures   captureState  // short recordings of writes, for mirrors; see capture.go
 
-	mu           sync.Mutex // held while the journal is configured; acquired before conversion.mu
+	mu           sync.Mutex // held while the journal is configured; acquired before Store.writes
 	isConfigured bool       // the journal follows the settings, and is ready to serve
 	disk         uint64     // the ID of the disk; set when the journal is configured
 }
@@ -45,24 +45,22 @@ type changeFeed struct {
 // record before, but the watchers of that bucket find a gap and start over.
 func (s *Store) openFeed() {
 	s.feed.configured = make(chan struct{}, 1)
-	conv := &s.conversion
-	// Every write holds conv.mu, so locking it waits for the writes in progress.
+	// Every write holds Store.writes, so locking it waits for the writes in progress.
 	barrier := func() {
-		conv.mu.Lock()
-		defer conv.mu.Unlock()
+		s.writes.Lock()
+		defer s.writes.Unlock()
 	}
 	// The wall clock makes positions increase even if the journal has been lost.
 	err := s.feed.journal.Open(replica.EngineStore{DB: s.db}, uint32(time.Now().Unix()), barrier)
 	// Watchers would miss the writes that are not recorded, so with a feed, an error fails all
 	// writes.
-	if len(conv.settings.Feeds()) > 0 {
-		conv.err = cmp.Or(conv.err, err)
-		conv.publishedErr.Store(new(conv.err))
+	if len(s.buckets.settings.Feeds()) > 0 {
+		s.writes.setErr(cmp.Or(s.writes.err, err))
 	}
 }
 
 // stageJournal adds an entry to b for each object that b changes in a bucket with a feed. The
-// caller holds conversion.mu, and passes the result to finishJournal or Journal.Finish.
+// caller holds Store.writes, and passes the result to finishJournal or Journal.Finish.
 func (s *Store) stageJournal(b *lsm.Batch) replica.Staged {
 	j := &s.feed.journal
 	if !j.IsOn() {

@@ -21,13 +21,13 @@ func (s *Store) Ingest(ctx context.Context, scratch string, keys, values [][]byt
 	}
 
 	conv := &s.conversion
-	conv.mu.RLock() // as for a blind write: the rules and the phase must not change
-	defer conv.mu.RUnlock()
+	s.writes.RLock() // as for a blind write: the rules and the phase must not change
+	defer s.writes.RUnlock()
 
 	// In these cases every write has more to do, so ordinary writes are needed: the stored state is
 	// unreadable (err), the node is being converted to a cluster (self, enforceLimits), or the rule
-	// of a bucket is being changed (watched). See the type conversion.
-	if conv.err != nil || conv.self != "" || conv.enforceLimits || conv.watched != nil {
+	// of a bucket is being changed (watched).
+	if s.writes.err != nil || conv.self != "" || conv.enforceLimits || s.buckets.watched != nil {
 		return errors.ErrUnsupported
 	}
 

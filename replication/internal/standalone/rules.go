@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -24,17 +25,37 @@ import (
 //     one order.
 //   - linearizable: the keys are versioned; see versions.go.
 //
-// The bucket named "atomic" is always linearizable, because Txn depends on its versions. The rules
-// are stored in the stateRecord (convertrecord.go), together with the progress of a conversion to a
-// cluster. The type conversion (convert.go) therefore holds them in memory, even on a node that is
-// never converted.
+// The bucket named "atomic" is always linearizable, because Txn depends on its versions.
 
 // DefaultRules are the rules of a node on which no rule has been changed.
 var DefaultRules = ring.Rules{}.With(ring.Atomic, ring.Steady(version.Linearizable))
 
+// bucketConfig holds the rules and the settings of the buckets, as the stateRecord stores them.
+// They determine the form of an object and of its copy, and are therefore replaced only under
+// Store.writes. Reads take no lock, and use the atomic fields.
+type bucketConfig struct {
+	changing sync.Mutex // held by SetRule and Configure
+
+	rules  atomic.Pointer[ring.Rules]        // nil for DefaultRules
+	caches atomic.Pointer[ring.CacheBuckets] // parsed from settings
+
+	// Under Store.writes.
+	settings    ring.Settings // immutable
+	hidesExpiry bool          // see stateRecord
+	watched     *bucketWatch  // detects writes to the bucket of a running SetRule; otherwise nil
+}
+
+// adopt makes the stored rules and settings take effect. The caller holds Store.writes.
+func (c *bucketConfig) adopt(r stateRecord) {
+	c.rules.Store(r.rules)
+	c.settings = r.settings
+	c.hidesExpiry = r.hidesExpiry
+	c.caches.Store(new(r.settings.Caches()))
+}
+
 // policyOf returns the policy of the bucket that contains key.
-func (conv *conversion) policyOf(key []byte) version.Policy {
-	return policyUnder(conv.rules.Load(), key)
+func (c *bucketConfig) policyOf(key []byte) version.Policy {
+	return policyUnder(c.rules.Load(), key)
 }
 
 // policyUnder is policyOf for the given rules, which are nil for DefaultRules.
@@ -49,8 +70,8 @@ func policyUnder(rules *ring.Rules, key []byte) version.Policy {
 	return policy
 }
 
-func (conv *conversion) isVersioned(key []byte) bool {
-	return conv.policyOf(key) == version.Linearizable
+func (c *bucketConfig) isVersioned(key []byte) bool {
+	return c.policyOf(key) == version.Linearizable
 }
 
 // Policy returns the policy of the bucket that contains key. A database in the legacy plain layout
@@ -59,7 +80,7 @@ func (s *Store) Policy(key []byte) version.Policy {
 	if !s.isObjects {
 		return version.LastWriterWins
 	}
-	return s.conversion.policyOf(key)
+	return s.buckets.policyOf(key)
 }
 
 // Resolve returns the values of o that the rule of its bucket keeps. A key in an lww bucket can
@@ -75,7 +96,7 @@ func (s *Store) rulesInUse() *ring.Rules {
 	if !s.isObjects {
 		return nil
 	}
-	return s.conversion.rules.Load()
+	return s.buckets.rules.Load()
 }
 
 // resolveUnder is Store.Resolve for the given rules.
@@ -92,8 +113,8 @@ func (s *Store) Rules() (ring.Rules, error) {
 	if !s.isObjects {
 		return ring.Rules{}, nil
 	}
-	rules := *cmp.Or(s.conversion.rules.Load(), &DefaultRules)
-	if err := s.conversion.publishedErr.Load(); err != nil {
+	rules := *cmp.Or(s.buckets.rules.Load(), &DefaultRules)
+	if err := s.writes.publishedErr.Load(); err != nil {
 		return rules, *err
 	}
 	return rules, nil
@@ -103,18 +124,25 @@ func (s *Store) Rules() (ring.Rules, error) {
 // a method by IsVersioned. Nothing was changed, and the caller must choose again.
 var ErrRuleChanged = errors.New("the rule of the bucket changed during the request")
 
-// bucketWatch detects the writes to a bucket that a concurrent checkEmpty may miss. It is kept in
-// the type conversion, whose lock every write takes.
+// bucketWatch detects the writes to a bucket that a concurrent checkEmpty may miss.
 type bucketWatch struct {
 	bucket    string
 	isWritten atomic.Bool
 }
 
-// watch replaces conv.watched. Every write has then either been applied, or will be reported to w.
-func (conv *conversion) watch(w *bucketWatch) {
-	conv.mu.Lock()
-	defer conv.mu.Unlock()
-	conv.watched = w
+// noteWrite reports a write to the watch of its bucket. The caller holds Store.writes.
+func (c *bucketConfig) noteWrite(key []byte) {
+	if w := c.watched; w != nil && string(ring.BucketOf(key)) == w.bucket {
+		w.isWritten.Store(true)
+	}
+}
+
+// watchBucket replaces the watch. Every write has then either been applied, or will be reported
+// to w.
+func (s *Store) watchBucket(w *bucketWatch) {
+	s.writes.Lock()
+	defer s.writes.Unlock()
+	s.buckets.watched = w
 }
 
 // SetRule durably applies a change of the kind ring.Bucket, or refuses it with a *ring.ChangeError.
@@ -125,13 +153,12 @@ func (conv *conversion) watch(w *bucketWatch) {
 // A conversion to a cluster may be in any phase. Only a change to or from linearizable alters the
 // form in which it copies the keys, and that change requires an empty bucket, which has no copies.
 func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) error {
-	conv := &s.conversion
-	conv.changing.Lock()
-	defer conv.changing.Unlock()
+	s.buckets.changing.Lock()
+	defer s.buckets.changing.Unlock()
 
 	w := &bucketWatch{bucket: change.Bucket}
-	conv.watch(w)
-	defer conv.watch(nil)
+	s.watchBucket(w)
+	defer s.watchBucket(nil)
 
 	rules, err := s.Rules()
 	if err != nil {
@@ -160,12 +187,11 @@ func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) 
 // saveRules replaces the rules without a sync, unless w has seen a write.
 func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 	caller *access.Caller) error {
-	conv := &s.conversion
 	s.versions.mu.Lock()
 	defer s.versions.mu.Unlock()
 
-	conv.mu.Lock()
-	defer conv.mu.Unlock()
+	s.writes.Lock()
+	defer s.writes.Unlock()
 
 	if w.isWritten.Load() {
 		return &ring.ChangeError{Reason: mustBeEmpty + "a client is writing to it"}
@@ -182,29 +208,12 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 	// clients detect that a key was created and deleted again; see absence.go. Forget all of them,
 	// so that none is reused if a bucket becomes linearizable again.
 	s.versions.absences = absences{}
-	r := conv.record()
+	r := s.record()
 	r.rules = &rules
 	if rules.String() == DefaultRules.String() {
 		r.rules = nil // older releases can write to the database again
 	}
 	return s.saveRecord(ctx, r, caller)
-}
-
-// saveRecord replaces the rules and the settings without a sync. The caller holds conversion.mu.
-func (s *Store) saveRecord(ctx context.Context, r stateRecord, caller *access.Caller) error {
-	conv := &s.conversion
-	var b lsm.Batch
-	r.saveTo(&b)
-	b.AllowWhenFull()
-	err := s.users.commitAs(caller, func() error { return s.db.ApplyContext(ctx, &b, lsm.NoSync) })
-	switch {
-	case err == nil:
-		conv.rules.Store(r.rules)
-		conv.adoptSettings(r)
-	case errors.Is(err, lsm.ErrInDoubt): // later writes must follow the rules that the database has
-		conv.read(s.db)
-	}
-	return err
 }
 
 // recoverRules makes the given buckets of a salvaged database linearizable, without a sync. They

@@ -23,7 +23,7 @@ func TestWriteAfterScanPreventsRuleChange(t *testing.T) {
 	s := Open(db, Options{})
 	for bucket, wantRefusal := range map[string]bool{"written": true, "other": false} {
 		w := &bucketWatch{bucket: bucket}
-		s.conversion.watch(w)
+		s.watchBucket(w)
 		var b lsm.Batch
 		b.Put([]byte("written/k"), nil)
 		if err := s.Apply(&b, lsm.NoSync); err != nil {

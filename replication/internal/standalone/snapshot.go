@@ -28,8 +28,8 @@ func (s *Store) Snapshot() *Snapshot {
 
 // SnapshotAt is like Snapshot, but judges expiry by now, in Unix milliseconds.
 func (s *Store) SnapshotAt(now int64) *Snapshot {
-	s.conversion.mu.RLock() // the rules must not change
-	defer s.conversion.mu.RUnlock()
+	s.writes.RLock() // the rules must not change
+	defer s.writes.RUnlock()
 	return &Snapshot{s: s, snap: s.db.NewSnapshot(), rules: s.rulesInUse(), now: now}
 }
 

@@ -84,7 +84,7 @@ func TestConcurrentWritersKeepExpiryIndexEntry(t *testing.T) {
 	old, key := ending(replica.MinuteMillis), []byte("k")
 	for _, next := range []*version.Object{old, ending(5 * replica.MinuteMillis), old} {
 		var b lsm.Batch
-		to := convertingBatch{objectBatch: objectBatch{&b}, conv: &s.conversion}
+		to := convertingBatch{objectBatch: objectBatch{&b}, conv: &s.conversion, buckets: &s.buckets}
 		to.putValues(key, old, next)
 		if err := errors.Join(to.err, db.Apply(&b, lsm.NoSync)); err != nil {
 			t.Fatal(err)

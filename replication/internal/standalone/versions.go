@@ -114,10 +114,10 @@ func (s *Store) skipVersions(ctx context.Context, above cas.At, caller *access.C
 	v.mu.Lock()
 	defer v.mu.Unlock()
 
-	s.conversion.mu.RLock()
-	defer s.conversion.mu.RUnlock()
+	s.writes.RLock()
+	defer s.writes.RUnlock()
 
-	if err := cmp.Or(v.err, s.conversion.err); err != nil || above <= v.last {
+	if err := cmp.Or(v.err, s.writes.err); err != nil || above <= v.last {
 		return err
 	}
 
@@ -153,29 +153,29 @@ func (vs *versionState) isDurableObject(object []byte) bool {
 
 // IsVersioned reports whether key is a versioned key.
 func (s *Store) IsVersioned(key []byte) bool {
-	return s.isObjects && s.conversion.isVersioned(key)
+	return s.isObjects && s.buckets.isVersioned(key)
 }
 
-// hasVersionedKey reports whether w writes a versioned key. The caller holds conversion.mu.
+// hasVersionedKey reports whether w writes a versioned key. The caller holds Store.writes.
 func (s *Store) hasVersionedKey(w userWrites) bool {
 	if w.request != nil && w.request.Kind != wire.KindApply {
-		return s.conversion.isVersioned(w.request.Key)
+		return s.buckets.isVersioned(w.request.Key)
 	}
-	f := versionedKeyFinder{conv: &s.conversion}
+	f := versionedKeyFinder{buckets: &s.buckets}
 	w.fill(&f)
 	return f.found
 }
 
 // versionedKeyFinder is a wire.Writes that only notes whether any of the keys is versioned.
 type versionedKeyFinder struct {
-	conv  *conversion
-	found bool
+	buckets *bucketConfig
+	found   bool
 }
 
 func (f *versionedKeyFinder) Put(key, _ []byte) { f.Delete(key) }
 
 func (f *versionedKeyFinder) Delete(key []byte) {
-	f.found = f.found || f.conv.isVersioned(key)
+	f.found = f.found || f.buckets.isVersioned(key)
 }
 
 // writeBatch collects the user writes of one commit, and assigns versions to those of versioned
@@ -219,7 +219,7 @@ func (b *writeBatch) write(key []byte, old, next *version.Object) {
 	if old == nil {
 		old = &version.Object{}
 	}
-	if b.conv.isVersioned(key) {
+	if b.buckets.isVersioned(key) {
 		b.absences.end(key) // the revision that the key had while it was absent ends here
 		at := b.next()
 		for i := range next.Siblings {
