@@ -32,14 +32,14 @@ import (
 // The attempt reaches the transaction through two contexts:
 //
 //  1. withAttempt puts it into the context of the handler.
-//  2. The handler calls WithInvocationResult, which adds it and the handler's response to the
+//  2. The handler calls WithVersionedResult, which adds it and the handler's response to the
 //     context of the transaction. One transaction may commit several invocations.
 //  3. invocations.transact sends the transaction with an attempt of its own, which carries the
 //     IDs and responses of those invocations into the note.
 
 // TrackInvocations lets Invoke determine the outcome of a write after its leader has failed, and
 // repeat the invocation if it was not applied. The InvokeHandler must then make all changes of an
-// invocation in one transaction, whose context comes from [WithInvocationResult].
+// invocation in one transaction, whose context comes from [WithVersionedResult].
 func (v *invocations) TrackInvocations() { v.core.Env.TrackInvocations() }
 
 // trackedInvocation is an invocation that has come with an attempt.
@@ -71,21 +71,15 @@ type invocationResult struct {
 
 type resultsKey struct{}
 
-// WithInvocationResult returns the context for a transaction that commits the changes of an
-// invocation, besides those that ctx has already. invocation is the context of its handler.
-// result returns what the handler will return if the transaction succeeds, or nil if that is not
-// known yet. It is called only if it is needed.
+// WithVersionedResult returns the context for a transaction that commits the changes of an
+// invocation, besides those that ctx has already. invocation is the context of its handler. result
+// returns what the handler will return if the transaction succeeds, or nil if that is not known
+// yet. The result may contain the versions of the transaction's writes, each as a uvarint, which
+// result must take from versionOf by the index of the write. result is called only if it is needed,
+// and may be called several times, with placeholders.
 //
 // The transaction fails with wire.ErrCondition if the partition has changed its leader. ok is
 // false from then on: the handler must return without a change, and the invocation is repeated.
-func WithInvocationResult(ctx, invocation context.Context, result func() []byte) (
-	_ context.Context, ok bool) {
-	return WithVersionedResult(ctx, invocation, func(func(int) uint64) []byte { return result() })
-}
-
-// WithVersionedResult is [WithInvocationResult] for a result that may contain the versions of the
-// transaction's writes, each as a uvarint. result must take them from versionOf, by the index of
-// the write. It may be called several times, with placeholders.
 func WithVersionedResult(ctx, invocation context.Context,
 	result func(versionOf func(write int) uint64) []byte) (_ context.Context, ok bool) {
 	t, _ := invocation.Value(trackedKey{}).(*trackedInvocation)

@@ -53,7 +53,7 @@ func testInvocationFailover(t *testing.T, invoked, counter, moment string) {
 			failAt("paused")
 			old, err := store.Get(invocation, []byte(counter), client.ReadOptions{})
 			sum := append(slices.Concat(old.All...), '+')
-			ctx, ok := WithInvocationResult(invocation, invocation, func() []byte { return sum })
+			ctx, ok := WithVersionedResult(invocation, invocation, func(func(int) uint64) []byte { return sum })
 			if failAt("before the commit"); err == nil && ok {
 				_, err = store.Transact(ctx, client.Txn{Writes: []client.TxnWrite{{Key: []byte(counter), Value: sum}}})
 			}

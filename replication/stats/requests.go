@@ -88,9 +88,6 @@ func (c *Counters) AddTo(t *RequestTimes) {
 	}
 }
 
-// IndexOf returns the element of a RequestTimes that counts requests of duration d.
-func IndexOf(d time.Duration) int { return bucketOf(d)*bucketParts + partOf(d) }
-
 // Snapshot returns the current counts, labeled with the request kind k.
 func (c *Counters) Snapshot(k wire.Kind) OpMetrics {
 	m := OpMetrics{Kind: k, OK: c.ok.Load(), Failed: c.failed.Load()}

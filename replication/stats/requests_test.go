@@ -26,14 +26,16 @@ func TestBuckets(t *testing.T) {
 func TestSlowestRequests(t *testing.T) {
 	for _, slow := range []time.Duration{300 * time.Nanosecond, 3 * time.Microsecond, 900 * time.Microsecond,
 		7 * time.Millisecond, 8200 * time.Microsecond, 3 * time.Second} {
-		var times RequestTimes
+		var counters Counters
 		for i := range 10_000 {
 			took := slow / 3
 			if i%50 == 0 {
 				took = slow
 			}
-			times[IndexOf(took)]++
+			counters.Record(took, true)
 		}
+		var times RequestTimes
+		counters.AddTo(&times)
 		got := time.Duration(times.Slowest(0.01))
 		if off := float64(got)/float64(slow) - 1; max(off, -off) > 0.25 && slow > time.Microsecond {
 			t.Errorf("%v, not %v", got, slow)

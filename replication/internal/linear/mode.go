@@ -1,10 +1,8 @@
 package linear
 
 import (
-	"iter"
 	"time"
 
-	"kvd/replication/internal/cas"
 	"kvd/replication/internal/feed/capture"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
@@ -85,16 +83,4 @@ func (lm *Mode) Tick() time.Duration {
 	}
 	lm.tickAcceptorRecovery()
 	return lm.nextAcceptorRecovery()
-}
-
-// Leaders iterates over the leader state of this node's partitions, for tests. The second value
-// reports whether the leader is registered as an operation.
-func Leaders(lm *Mode) iter.Seq2[*cas.Leader, bool] {
-	return func(yield func(*cas.Leader, bool) bool) {
-		for _, l := range lm.leaderOps {
-			if l != nil && !yield(&l.leader, l.isRegistered) {
-				return
-			}
-		}
-	}
 }

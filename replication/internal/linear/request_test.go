@@ -364,9 +364,11 @@ func TestRuleChangeEndsInFlightProposals(t *testing.T) {
 		_ = s.ChangeMembers(s.Nodes[0], ring.Change{Do: ring.Bucket, Bucket: "atomic", Rule: "siblings"})
 		s.RunFor(time.Minute)
 		for _, n := range s.Nodes {
-			for _, isOp := range n.Leaders {
-				if isOp {
-					t.Errorf("%d: %s still has a busy partition leader", seed, n.ID)
+			for _, shard := range n.Core.Shards {
+				for _, isOp := range linear.Leaders(shard.Linear) {
+					if isOp {
+						t.Errorf("%d: %s still has a busy partition leader", seed, n.ID)
+					}
 				}
 			}
 		}

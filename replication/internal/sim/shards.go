@@ -5,9 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/internal/cas"
 	"kvd/replication/internal/core"
-	"kvd/replication/internal/linear"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
@@ -189,17 +187,6 @@ func (n *Node) operation(id uint64) env.Operation {
 // ShardOf returns the data shard of a key.
 func (n *Node) ShardOf(key string) *core.Shard {
 	return n.Core.Shards[env.ShardOf(ring.PartitionOf([]byte(key)))]
-}
-
-// Leaders is linear.Leaders for all shards.
-func (n *Node) Leaders(yield func(*cas.Leader, bool) bool) {
-	for _, s := range n.Core.Shards {
-		for l, isOp := range linear.Leaders(s.Linear) {
-			if !yield(l, isOp) {
-				return
-			}
-		}
-	}
 }
 
 // Operations returns the operations of all shards.

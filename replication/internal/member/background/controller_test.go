@@ -72,11 +72,13 @@ func (m *model) run(intervals int) (o outcome) {
 			s.transfers.Scanned, s.transfers.Bytes = s.transfers.Bytes, 0
 		}
 		o.rate += float64(s.transfers.Bytes) / interval.Seconds() / float64(intervals)
+		var counters stats.Counters
 		for range m.requests { // the p99 of an exponential distribution is 4.6 times its mean
 			d := time.Duration((float64(m.idle) + total*float64(m.harm)) * m.rng.ExpFloat64() / 4.6)
-			s.requests[stats.IndexOf(d)]++
+			counters.Record(d, true)
 			took = append(took, d)
 		}
+		counters.AddTo(&s.requests)
 		if m.limits.isPaused {
 			o.pauses++
 		}

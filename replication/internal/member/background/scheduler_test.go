@@ -4,6 +4,7 @@ import (
 	"context"
 	"os"
 	"runtime"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -12,11 +13,20 @@ import (
 	"kvd/replication/stats"
 )
 
+// indexOf returns the element of a RequestTimes that counts requests of duration d.
+func indexOf(d time.Duration) int {
+	var counters stats.Counters
+	var times stats.RequestTimes
+	counters.Record(d, true)
+	counters.AddTo(&times)
+	return slices.Index(times[:], 1)
+}
+
 // steadyRequests returns the source of a node that serves 1,000 fast requests per second.
 func steadyRequests() Sources {
 	began := time.Now()
 	return Sources{Requests: func() (t stats.RequestTimes) {
-		t[stats.IndexOf(ms)] = uint64(time.Since(began) / ms)
+		t[indexOf(ms)] = uint64(time.Since(began) / ms)
 		return t
 	}}
 }
@@ -179,7 +189,7 @@ func TestCompactionYieldsToSlowRequests(t *testing.T) {
 					latency = 50 * ms
 				}
 				if isBusy {
-					times[stats.IndexOf(latency)] += 500
+					times[indexOf(latency)] += 500
 				}
 				recent = 0
 				return times
