@@ -1,7 +1,7 @@
 // Package testcluster runs members of a cluster inside a test's process, on real engines with their
-// files in memory. The test supplies the network, if it needs one. Only tests import this package.
-// Those of package cluster itself cannot, and have their own helpers in member_test.go. For
-// clusters of processes, see package kvdtest.
+// files in memory. The test supplies the network, if it needs one. Only tests import this package,
+// and it is not API. Those of package cluster itself cannot, and have their own helpers in
+// member_test.go. For clusters of processes, see package kvdtest.
 package testcluster
 
 import (

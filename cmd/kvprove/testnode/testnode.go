@@ -1,6 +1,7 @@
 // Package testnode has the fixtures that the tests of packages node and cluster share: a standalone
 // node with a client that needs no network, disks that are cold or full, and a copy that follows a
-// change feed. Only tests import this package. For members of a cluster, see package testcluster.
+// change feed. Only tests import this package, and it is not API. For members of a cluster, see
+// package testcluster.
 package testnode
 
 import (
