@@ -70,6 +70,10 @@ func TestCostTable(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // a sync.Pool has a cache for each processor
 	for _, nodes := range []int{3, 9} {
 		s := sim.AtomicCluster(t, nodes, 3)
+		for _, n := range s.Nodes {
+			// The simulator looks for tombstones every 10 ms, which would outweigh the requests.
+			n.Core.Env.Config.CollectInterval = time.Minute
+		}
 		sendRequests(t, s, func(i int) [][]wire.Op {
 			steps := costPipeline(i) // elects the leaders
 			for key := i; key < costKeys; key += costRequests {
