@@ -146,6 +146,9 @@ func (ts *treeStore) assertStaged(b *lsm.Batch, part ring.Partition, changes []c
 		"the Merkle tree learns of every object that a batch writes")
 	invariants.Assert(!ts.parts[part].persisted || countKeys(b, TreePrefix) == len(changes),
 		"an object and its Merkle leaf are written in one batch")
+	for i := 0; i < len(changes) && ts.parts[part].tracked; i++ {
+		changes[i].assertDelta()
+	}
 }
 
 // assertDelta checks the effect of a change on a tracked Merkle tree.

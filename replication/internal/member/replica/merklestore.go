@@ -269,9 +269,6 @@ func (ts *treeStore) commit(part ring.Partition, changes []change, wallMillis in
 		s.tree = new(ring.Tree)
 	}
 	for i := range changes {
-		if invariants.Enabled {
-			changes[i].assertDelta()
-		}
 		s.tree.Update(changes[i].leaf, changes[i].oldHash, changes[i].newHash)
 	}
 }
