@@ -61,13 +61,17 @@ func (st *objectStore) countBucket(bucket string, h *wire.Holding) error {
 			return err
 		}
 
+		p := st.lock(part)
+		isRetained := st.retains(part)
+		p.mu.Unlock()
+
 		before := *h
 		err = st.eachInBucket(bucket, part,
 			func(key, object []byte) (more bool, err error) {
 				switch o, _, err := decodeStored(object, nil, part, key); {
 				case err != nil:
 					return false, err
-				case !st.retains(part):
+				case !isRetained:
 					h.Others++ // held only as a fallback replica
 				case o.Deleted():
 					h.Deletions++
