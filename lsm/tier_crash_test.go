@@ -122,7 +122,7 @@ func TestColdCrashAnywhere(t *testing.T) {
 	}
 }
 
-// awaitUnread waits until nobody reads cold tables that were replaced.
+// awaitUnread waits until no reader uses cold tables that were replaced.
 func awaitUnread(t *testing.T, db *DB) {
 	t.Helper()
 	awaitMetrics(t, db, "nobody reads the old tables", func(Metrics) bool {

@@ -21,10 +21,10 @@ func TestWriteWithUnknownResponseIsInDoubt(t *testing.T) {
 }
 
 // repeating responds to every request with the same bytes: a node that lies.
-type repeating struct{ answer []byte }
+type repeating struct{ response []byte }
 
 func (r repeating) Call(_ context.Context, _, dst []byte) ([]byte, error) {
-	return append(dst, r.answer...), nil
+	return append(dst, r.response...), nil
 }
 func (r repeating) Close() error { return nil }
 
@@ -36,13 +36,13 @@ func TestScanOfALyingNodeEnds(t *testing.T) {
 		}
 		return wire.AppendPageEnd(out, []byte(next))
 	}
-	for name, answer := range map[string][]byte{
+	for name, response := range map[string][]byte{
 		"a page that leads to itself": page("a", "a"),
 		"an empty page with a next":   page("b"),
 		"nothing":                     {},
 		"half a page":                 page("", "a", "b")[:4],
 	} {
-		c := client.NewClient(repeating{answer}, nil)
+		c := client.NewClient(repeating{response}, nil)
 		err := c.Scan(t.Context(), []byte("a"), nil, 0, func(_, _ []byte) error { return nil })
 		if _, ok := errors.AsType[*wire.MessageError](err); !ok {
 			t.Errorf("%s: %v, want a *MessageError", name, err)

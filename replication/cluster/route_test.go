@@ -66,7 +66,7 @@ func TestPromiseIsCountedOnce(t *testing.T) {
 }
 
 // These messages get the checks of the core, like all others.
-func TestCacheAndCheckpointMessagesOfOutsidersAreRejected(t *testing.T) {
+func TestCacheAndCheckpointMessagesOfNonMembersAreRejected(t *testing.T) {
 	c := idleMember(t, func(env.Kind) {})
 	checkpoints, err := c.BackupCheckpoints(t.TempDir())
 	if err != nil {

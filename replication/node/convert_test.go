@@ -37,7 +37,7 @@ type converter struct {
 	db   *lsm.DB
 	node *Node
 	want map[string]string
-	now  uint64                // time of day, long ago
+	now  uint64                // wall clock, long ago
 	due  *replica.ExpiryCursor // what is left of a sweep
 }
 
@@ -54,7 +54,7 @@ func shown(values []version.Sibling) string {
 	return strings.Join(all, "|")
 }
 
-// shownAt returns what of that is there at a time of day.
+// shownAt returns what of that is there at a wall-clock time.
 func shownAt(all string, now uint64) string {
 	var left []string
 	for text := range strings.SplitSeq(all, "|") {
@@ -372,7 +372,7 @@ func TestConversionOfAnIdleNode(t *testing.T) {
 }
 
 // TestExpiredLockHindersNoConversion: its bytes are still there, and so is its copy. The node took the
-// bucket for empty, founded a cluster where that is linearizable, and did not start on its own data.
+// bucket for empty, bootstrapped a cluster where that is linearizable, and did not start on its own data.
 func TestExpiredLockHindersNoConversion(t *testing.T) {
 	g := &converter{t: t, disk: vfs.NewMem()}
 	g.open()
@@ -485,7 +485,7 @@ func TestConversionNeedsFreeSpace(t *testing.T) {
 }
 
 // TestUnreadableConversionIsLeftAsItIs: a record that a later version has written says which copies
-// there are. Whoever started or stopped the pass wrote another one over it.
+// there are. The caller that started or stopped the pass wrote another one over it.
 func TestUnreadableConversionIsLeftAsItIs(t *testing.T) {
 	g := &converter{t: t, rng: rand.New(rand.NewPCG(2, 9)), disk: vfs.NewMem(), want: map[string]string{}}
 	g.open()

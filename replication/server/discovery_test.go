@@ -210,13 +210,13 @@ func TestNoBootstrapWhileANodeIsSilent(t *testing.T) {
 
 func TestConfirmEmpty(t *testing.T) {
 	a, b := emptyNode{Session: 1, ID: "a", Addr: "a.kvd:1"}, emptyNode{Session: 2, ID: "b", Addr: "b.kvd:1"}
-	twin := emptyNode{Session: 3, ID: "a"}
+	duplicate := emptyNode{Session: 3, ID: "a"}
 	for want, second := range map[string]pollResult{
 		"":                     {name: "b.kvd:1", isOwnName: true, node: b},
 		"b.kvd:1: no such":     {name: "b.kvd:1", err: errors.New("no such host")},
 		"but a responds there": {name: "b.kvd:1", id: "b", node: a},
 		"DNS record is stale":  {name: "b.kvd:1", isOwnName: true, node: a},
-		"two nodes use the ID": {name: "kvd:1", node: twin},
+		"two nodes use the ID": {name: "kvd:1", node: duplicate},
 	} {
 		empty, err := confirmEmpty([]pollResult{{name: "a.kvd:1", id: "a", node: a}, {name: "kvd:1", node: a}, second})
 		if want == "" && (err != nil || len(empty) != 2) ||

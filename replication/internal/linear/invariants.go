@@ -64,9 +64,9 @@ func (r *casOp) checkInvariants() {
 	}
 }
 
-// assertUnanswered checks a request that is about to get its response. An invocation has passed its
-// registration on to an invokeOp.
-func (r *casOp) assertUnanswered(e *env.Env) {
+// assertAwaitsResponse checks a request that is about to get its response. An invocation has passed
+// its registration on to an invokeOp.
+func (r *casOp) assertAwaitsResponse(e *env.Env) {
 	invariants.Assert(e.Ops[r.id] == r || r.op.Kind == wire.KindInvoke,
 		"a request gets at most one response")
 }

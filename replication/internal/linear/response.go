@@ -113,7 +113,7 @@ func (r *casOp) appendResponse(e *env.Env, response []byte, q *cas.Request) []by
 // respond ends the operation, and sends its response.
 func (r *casOp) respond(e *env.Env, response []byte) {
 	if invariants.Enabled {
-		r.assertUnanswered(e)
+		r.assertAwaitsResponse(e)
 	}
 	e.End(r.id)
 	r.endForward(e)

@@ -16,7 +16,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// convertingNode refuses to grow, and tells how long it would have had to find that out.
+// convertingNode refuses a conversion, and tells how long it would have had to find that out.
 type convertingNode struct {
 	*node.Node
 	had atomic.Int64 // nanoseconds
@@ -47,7 +47,7 @@ func TestConversionOutlastsTimeout(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer server.Shutdown(context.Background()) // nobody is there any more
+	defer server.Shutdown(context.Background()) // no client is connected any more
 	n := &convertingNode{Node: node.New(db, node.Options{})}
 	go server.Serve(t.Context(), n) // until then
 	env := &Env{Stderr: io.Discard, Client: ClientSettings{Addr: server.Addr().String(),

@@ -77,7 +77,7 @@ func TestExpirySweepReadsOnlyExpiredValues(t *testing.T) {
 			t.Fatalf("%d purged, %v", emptied, w.Result.Err)
 		}
 	}
-	if most := 2*expired + 1; store.reads > most {
+	if maximum := 2*expired + 1; store.reads > maximum {
 		t.Errorf("%d reads for %d expired values", store.reads, expired)
 	}
 	if store.walks != 1 { // the engine sorts its latest writes for each iterator
@@ -142,8 +142,8 @@ func TestExpirySweepPurgesUpToCorruption(t *testing.T) {
 // silentStore keeps all objects but one in an unresponsive object store.
 type silentStore struct {
 	replica.Store
-	here  []byte
-	asked int
+	here      []byte
+	requested int
 }
 
 func (s *silentStore) TryGet(dst, key []byte) ([]byte, bool, error) {
@@ -156,7 +156,7 @@ func (s *silentStore) TryGet(dst, key []byte) ([]byte, bool, error) {
 
 func (s *silentStore) Get(dst, key []byte) ([]byte, error) {
 	if !bytes.HasSuffix(key, s.here) {
-		s.asked++
+		s.requested++
 		return dst, lsm.ErrTierAway
 	}
 	return s.Store.Get(dst, key)
@@ -187,7 +187,7 @@ func TestExpirySweepTriesUnresponsiveObjectStoreOnce(t *testing.T) {
 	for it.Next() {
 		left++
 	}
-	if err := it.Close(); err != nil || emptied != 1 || left != 19 || store.asked != 1 {
-		t.Errorf("%d values were purged and %d remain, after %d requests, %v", emptied, left, store.asked, err)
+	if err := it.Close(); err != nil || emptied != 1 || left != 19 || store.requested != 1 {
+		t.Errorf("%d values were purged and %d remain, after %d requests, %v", emptied, left, store.requested, err)
 	}
 }

@@ -313,10 +313,10 @@ func TestOnlyAdministratorsSeeKeysPathsAndURLs(t *testing.T) {
 
 func TestOnlyCallersWithoutValidCredentialsAreAnonymous(t *testing.T) {
 	f := newFixture(t)
-	nobody, app := f.login(t, netquic.Credentials{}), f.login(t, netquic.Credentials{Token: f.app})
+	anonymous, app := f.login(t, netquic.Credentials{}), f.login(t, netquic.Credentials{Token: f.app})
 	want := func(when string, states ...bool) {
 		t.Helper()
-		for i, a := range []netquic.Anonymous{f.Gate, nobody, app} {
+		for i, a := range []netquic.Anonymous{f.Gate, anonymous, app} {
 			if a.IsAnonymous() != states[i] {
 				t.Errorf("%s: caller %d is anonymous: %v", when, i, !states[i])
 			}
