@@ -1,6 +1,7 @@
 package lint
 
 import (
+	"fmt"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -14,9 +15,12 @@ import (
 	"testing"
 )
 
-// retiredTerms pairs words that must not appear in the manual, help, messages or API documentation
-// with the standard term to use instead. Words that also have an ordinary meaning are not listed.
-var retiredTerms = []struct{ pattern, instead string }{
+// term pairs a pattern of retired words with the standard term to use instead.
+type term struct{ pattern, instead string }
+
+// retiredTerms must not appear in the manual, help, messages, API documentation or identifiers.
+// Words that also have an ordinary meaning are not listed.
+var retiredTerms = []term{
 	{`nodes? by (?:itself|themselves)`, "standalone node"},
 	{`doors?`, "front end, listener"},
 	{`stands? in|standing in|stood in|stand-ins?`, "fallback replica"},
@@ -43,6 +47,20 @@ var retiredTerms = []struct{ pattern, instead string }{
 	{`99 of 100|half of them within`, "p99, p50"},
 }
 
+// retiredInNames are ordinary words in a sentence, but a name has a more exact term for each.
+var retiredInNames = []term{
+	{`asks?|asked|asking|unanswered`, "request, query"},
+	{`away`, "unreachable, unavailable, remote"},
+	{`room`, "free space, capacity"},
+	{`twin`, "duplicate"},
+	{`undamaged`, "intact"},
+	{`patient`, "timeout, blocking"},
+	{`life|lives`, "incarnation"},
+}
+
+// documentedNames is a program that uses every Go name that the manual shows.
+const documentedNames = "cmd/kvd/internal/systemtest/testdata/documented/documented.go"
+
 // documentedPackages are the packages whose exported names are checked as well as their package
 // comment.
 var documentedPackages = []string{
@@ -58,7 +76,9 @@ var (
 	// packagePrefix matches a package name at the start of an error message.
 	packagePrefix = regexp.MustCompile(`^(lsm|wal|sstable|compaction|vfs|kv|tier|tierurl|s3|netquic|` +
 		`replication|client|ring|wire|register|cas|version|fields|node|door|backup): `)
-	textFile = regexp.MustCompile(`^([A-Z]+\.md|docs/.*\.(md|svg)|cmd/kvd/package/.*\.(toml|yml|yaml|json|service)|` +
+	// wordOfName matches a word of an identifier or a file name. It skips initialisms.
+	wordOfName = regexp.MustCompile(`[A-Z]?[a-z]+`)
+	textFile   = regexp.MustCompile(`^([A-Z]+\.md|docs/.*\.(md|svg)|cmd/kvd/package/.*\.(toml|yml|yaml|json|service)|` +
 		`cmd/kvd/internal/page/.*\.html|cmd/kvd/internal/web/page\.txt)$`)
 )
 
@@ -79,21 +99,82 @@ func TestRetiredTerms(t *testing.T) {
 	if len(passages) < 5000 {
 		t.Fatalf("found only %d passages", len(passages))
 	}
-	var patterns []string
-	for _, term := range retiredTerms {
-		patterns = append(patterns, "("+term.pattern+")")
-	}
-	retired := regexp.MustCompile(`(?:^|[^\w.-])(?:` + strings.Join(patterns, "|") + `)\b`)
+	find := termFinder(retiredTerms)
 	for _, p := range passages {
 		text := strings.Join(strings.Fields(notProse.ReplaceAllString(p.text, " _ ")), " ")
 		if !p.isComment {
 			text = strings.ToLower(text)
 		}
-		for _, m := range retired.FindAllStringSubmatch(text, -1) {
-			i := slices.IndexFunc(m[1:], func(s string) bool { return s != "" })
-			t.Errorf("%s: %q is a retired term; use: %s", p.at, m[i+1], retiredTerms[i].instead)
+		for _, complaint := range find(text) {
+			t.Errorf("%s: %s", p.at, complaint)
 		}
 	}
+}
+
+// The names that the manual shows are exempt, because programs depend on them.
+func TestNamesHaveNoRetiredTerms(t *testing.T) {
+	data, err := os.ReadFile(path.Join(root, documentedNames))
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, documented := parseSource(t, documentedNames, data)
+	isSettled := map[string]bool{} // exempt, or already checked
+	for n := range ast.Preorder(documented) {
+		if selector, ok := n.(*ast.SelectorExpr); ok {
+			isSettled[selector.Sel.Name] = true
+		}
+	}
+
+	find := termFinder(slices.Concat(retiredTerms, retiredInNames))
+	for _, s := range sources(t) {
+		for _, name := range append(declaredNames(s.file), path.Base(s.path)) {
+			if isSettled[name] {
+				continue
+			}
+			isSettled[name] = true
+
+			words := strings.ToLower(strings.Join(wordOfName.FindAllString(name, -1), " "))
+			for _, complaint := range find(words) {
+				t.Errorf("%s: in %s, %s", s.path, name, complaint)
+			}
+		}
+	}
+}
+
+// termFinder returns a function that describes each use of one of the terms in a text.
+func termFinder(terms []term) func(text string) []string {
+	var patterns []string
+	for _, term := range terms {
+		patterns = append(patterns, "("+term.pattern+")")
+	}
+	retired := regexp.MustCompile(`(?:^|[^\w.-])(?:` + strings.Join(patterns, "|") + `)\b`)
+
+	return func(text string) (complaints []string) {
+		for _, m := range retired.FindAllStringSubmatch(text, -1) {
+			i := slices.IndexFunc(m[1:], func(s string) bool { return s != "" })
+			complaints = append(complaints, fmt.Sprintf("%q is a retired term; use: %s", m[i+1], terms[i].instead))
+		}
+		return complaints
+	}
+}
+
+// declaredNames returns the identifiers of a file, except selectors and the keys of literals, which
+// may be declared in another module.
+func declaredNames(file *ast.File) (names []string) {
+	isReference := map[ast.Node]bool{}
+	for n := range ast.Preorder(file) {
+		switch n := n.(type) {
+		case *ast.SelectorExpr:
+			isReference[n.Sel] = true
+		case *ast.KeyValueExpr:
+			isReference[n.Key] = true
+		case *ast.Ident:
+			if !isReference[n] {
+				names = append(names, n.Name)
+			}
+		}
+	}
+	return names
 }
 
 // Errors are wrapped and shown to users, for whom a chain of package names means nothing.
