@@ -79,22 +79,22 @@ func (o Op) String() string {
 	return s
 }
 
-// ShortError makes a [Fault] perform only part of an operation. See [ShortWrite].
-type ShortError struct {
+// shortError makes a [Fault] perform only part of an operation. See [ShortWrite].
+type shortError struct {
 	Bytes int   // number of bytes to transfer before failing
 	Err   error // error to return
 }
 
-func (e *ShortError) Error() string {
+func (e *shortError) Error() string {
 	return fmt.Sprintf("injected short transfer of %d bytes: %v", e.Bytes, e.Err)
 }
 
 // Unwrap lets errors.Is find the injected error.
-func (e *ShortError) Unwrap() error { return e.Err }
+func (e *shortError) Unwrap() error { return e.Err }
 
 // ShortWrite returns an error for use by an inject function. It makes a WriteAt or ReadAt transfer
 // n bytes and then fail with err. Any other operation simply fails with err.
-func ShortWrite(n int, err error) error { return &ShortError{Bytes: n, Err: err} }
+func ShortWrite(n int, err error) error { return &shortError{Bytes: n, Err: err} }
 
 // Fault wraps a file system and injects the failures that a test selects. It adds no locking, and
 // is safe for concurrent use if the wrapped file system is.
@@ -125,7 +125,7 @@ func (f *Fault) before(o Op) (short int, err error) {
 	if err == nil {
 		return 0, nil
 	}
-	if e, ok := errors.AsType[*ShortError](err); ok {
+	if e, ok := errors.AsType[*shortError](err); ok {
 		return int(min(int64(max(e.Bytes, 0)), o.Len)), e.Err
 	}
 	// A lostSync (see LostSync) makes a failed sync also drop the unsynced changes. Any other

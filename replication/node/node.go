@@ -363,8 +363,8 @@ func (n *Node) Now() time.Time {
 	return now.Add(time.Duration(n.member.ExpiryTime(now)-now.UnixMilli()) * time.Millisecond)
 }
 
-// DiskFreeBytes returns the free space on the database's disk, or nil if it is unknown.
-func (n *Node) DiskFreeBytes() *int64 {
+// diskFreeBytes returns the free space on the database's disk, or nil if it is unknown.
+func (n *Node) diskFreeBytes() *int64 {
 	switch d := n.db.Disk(); { // unlike Options.Free, it does not wait for a disk that hangs
 	case d.CapacityBytes > 0:
 		return &d.FreeBytes
@@ -387,7 +387,7 @@ func (n *Node) Status() replication.Status {
 		Draining:      n.draining.Load(),
 		Requests:      map[string]uint64{},
 		Engine:        n.db.Metrics(),
-		DiskFreeBytes: n.DiskFreeBytes(),
+		DiskFreeBytes: n.diskFreeBytes(),
 		Keys:          n.Counters.Keys.Report(time.Now()),
 	}
 

@@ -27,7 +27,7 @@
 // be read concurrently as long as no goroutine modifies them.
 //
 // A rejected change returns a [ChangeError], whose text is meant for the operator. Invalid input
-// returns a [PlacementError], [TopologyError], [RulesError], [LevelError] or [LeavesError].
+// returns a [PlacementError], topologyError, rulesError, [LevelError] or leavesError.
 //
 // # Placement
 //

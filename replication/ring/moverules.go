@@ -5,7 +5,7 @@ import "slices"
 // This file holds the conditions under which a move advances without losing an acknowledged write:
 //
 //	Copying to Switching     every [Duty] is done
-//	Switching to Rest        [Ownership.Sealed]
+//	Switching to Rest        Ownership.sealed
 //	deleting an old replica  [Ownership.Relieved]
 //
 // See [Phase] for the phases, and for outgoing and incoming owners. The functions passed as
@@ -64,11 +64,11 @@ func (o *Ownership) Duties(lost func(NodeID) bool) []Duty {
 	return duties
 }
 
-// Sealed reports whether a partition in phase Switching may enter Rest, after which writes no
+// sealed reports whether a partition in phase Switching may enter Rest, after which writes no
 // longer go to the old owners. That is safe once the old owners can no longer serve a read or
 // acknowledge a write on their own: all outgoing owners, and a majority of the old owners, must
 // have stored the Switching phase. Dead owners are skipped.
-func (o *Ownership) Sealed(stored, lost func(NodeID) bool) bool {
+func (o *Ownership) sealed(stored, lost func(NodeID) bool) bool {
 	outgoing := slices.DeleteFunc(without(o.From, o.To), lost)
 	return atLeast(outgoing, stored, len(outgoing)) && majorityOf(o.From, stored, lost)
 }

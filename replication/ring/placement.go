@@ -20,7 +20,7 @@ import (
 //     does not depend on the members, so a key never changes its partition.
 //  2. A [Placement], defined in this file, is a table that lists the owners of each partition.
 //
-// When the members change, [Placement.Reassign] starts from the previous table, and changes only as
+// When the members change, Placement.reassign starts from the previous table, and changes only as
 // many entries as the balance requires. For example, three nodes with three replicas each own all
 // 1,024 partitions. A fourth node takes over 256 from each of them, and no other data moves.
 // shares.go computes how many replicas each member should have, and assign.go chooses which.
@@ -31,7 +31,7 @@ const (
 	// first owner of at least one; see [Placement].
 	MaxMembers  = Partitions
 	MaxReplicas = 16
-	MaxWeight   = 1_000_000
+	maxWeight   = 1_000_000
 
 	maxNameBytes = 64
 )
@@ -72,7 +72,7 @@ type Member struct {
 //   - A member holds at most one replica of a partition. If its weight entitles it to more, the
 //     excess goes to the other members.
 //
-// [NewPlacement] computes a placement from scratch, and [Placement.Reassign] from its predecessor.
+// [NewPlacement] computes a placement from scratch, and Placement.reassign from its predecessor.
 // [Topology.Placement] returns the placement of a running cluster, in which partitions may be
 // moving from old to new owners; see [Phase].
 //
@@ -123,11 +123,11 @@ func NewPlacement(epoch uint64, members []Member, n int) (*Placement, error) {
 	return p, p.assign(newAssignment(p.Members, n))
 }
 
-// Reassign returns the successor of p for new members, weights or n, and the number of replicas
+// reassign returns the successor of p for new members, weights or n, and the number of replicas
 // that must be copied to a new owner. The result is as balanced as a placement from scratch, and
 // moves close to the minimum number of replicas. It therefore depends on p, not only on the
 // members.
-func (p *Placement) Reassign(epoch uint64, members []Member, n int) (*Placement, int, error) {
+func (p *Placement) reassign(epoch uint64, members []Member, n int) (*Placement, int, error) {
 	if epoch <= p.Epoch {
 		return nil, 0, &PlacementError{
 			Reason: fmt.Sprintf("epoch %d does not follow %d", epoch, p.Epoch)}
@@ -235,8 +235,8 @@ func (m *Member) validate() string {
 		return "a node ID must be at most 64 letters, digits, '.', '_' or '-'"
 	case !isValidName(m.Zone):
 		return "a zone must be at most 64 letters, digits, '.', '_' or '-'"
-	case m.Weight < 1 || m.Weight > MaxWeight:
-		return fmt.Sprintf("weight %d is outside the range 1 to %d", m.Weight, MaxWeight)
+	case m.Weight < 1 || m.Weight > maxWeight:
+		return fmt.Sprintf("weight %d is outside the range 1 to %d", m.Weight, maxWeight)
 	}
 	return ""
 }

@@ -190,11 +190,11 @@ func TestPlacementByWeight(t *testing.T) {
 		"in three zones":            {someMembers(12, 3, 4, 4, 4, 2, 2, 2), 3},
 		"in five zones":             {someMembers(50, 5, 1, 2, 3), 3},
 		"many":                      {someMembers(1000, 10, 1, 2, 3, 4), 3},
-		"large numbers":             {someMembers(20, 1, MaxWeight, MaxWeight/2), 3},
+		"large numbers":             {someMembers(20, 1, maxWeight, maxWeight/2), 3},
 		"more than it can hold":     {someMembers(5, 1, 100, 1, 1, 1, 1), 3},
 		"two more than they can":    {someMembers(6, 1, 1000, 1000, 1, 1, 1, 1), 3},
 		"as many as replicas":       {someMembers(3, 1, 7, 2, 1), 3},
-		"almost nothing":            {someMembers(4, 1, MaxWeight, MaxWeight, MaxWeight, 1), 3},
+		"almost nothing":            {someMembers(4, 1, maxWeight, maxWeight, maxWeight, 1), 3},
 		"one alone in its zone":     {append(someMembers(6, 1), Member{ID: "far", Zone: "y"}), 3},
 		"one alone in two":          {append(someMembers(6, 2), Member{ID: "far", Zone: "y"}), 3},
 		"one alone, five replicas":  {append(someMembers(9, 1), Member{ID: "far", Zone: "y"}), 5},
@@ -329,7 +329,7 @@ func TestPlacementDigest(t *testing.T) {
 		}
 	}
 	// The same members with different owners, as in a placement with a different history.
-	other, _, err := mustPlace(t, someMembers(6, 2), 3).Reassign(2, someMembers(5, 2), 3)
+	other, _, err := mustPlace(t, someMembers(6, 2), 3).reassign(2, someMembers(5, 2), 3)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -367,7 +367,7 @@ func TestPlacementRefuses(t *testing.T) {
 		"a long name":      {1, with(Member{ID: NodeID(strings.Repeat("x", 65))}), 1, "*", "a node ID must"},
 		"a bad zone":       {1, with(Member{ID: "a", Zone: "z/1"}), 1, "a", "a zone must"},
 		"negative weight":  {1, with(Member{ID: "a", Weight: -1}), 1, "a", "weight -1"},
-		"too much weight":  {1, with(Member{ID: "a", Weight: MaxWeight + 1}), 1, "a", "weight 1000001"},
+		"too much weight":  {1, with(Member{ID: "a", Weight: maxWeight + 1}), 1, "a", "weight 1000001"},
 		"one name twice":   {1, with(Member{ID: "n1"}), 1, "n1", "twice"},
 		"an address twice": {1, with(Member{ID: "x", Addr: "host0:7400"}), 1, "x", `same address as "n1"`},
 		"a number twice":   {1, with(Member{ID: collider}, Member{ID: otherCollider}), 1, "*", `same hash as "`},
@@ -479,7 +479,7 @@ func TestPlacementIsQuick(t *testing.T) {
 		p := mustPlace(t, c.members, c.n)
 		placed := processorTime() - start
 		start = processorTime()
-		if _, _, err := p.Reassign(2, c.members[1:], c.n); err != nil {
+		if _, _, err := p.reassign(2, c.members[1:], c.n); err != nil {
 			t.Error(err)
 		}
 		again := processorTime() - start

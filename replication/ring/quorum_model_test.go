@@ -8,7 +8,7 @@ import (
 )
 
 // This model explores all interleavings of one write, one later read and one partition move. It
-// uses the production functions Enough, Duties and Sealed. Nodes and coordinators may lag behind at
+// uses the production functions Enough, Duties and sealed. Nodes and coordinators may lag behind at
 // any earlier step of the move. A node accepts requests from its own step or a later one, and
 // advances to that step.
 //
@@ -92,7 +92,7 @@ func rulesOf(t *testing.T, m move) *moveRules {
 	}
 	*o = Ownership{Since: 1, From: nodesOf(m.old), To: nodesOf(m.new), Phase: Switching}
 	for s := range nodeSet(64) {
-		r.sealed[s] = o.Sealed(isIn(s), isIn(m.lost))
+		r.sealed[s] = o.sealed(isIn(s), isIn(m.lost))
 	}
 	r.cover(o.Duties(isIn(m.lost)))
 	return r

@@ -12,12 +12,12 @@ import (
 	"kvd/cmd/kvprove/testform"
 )
 
-// reassign calls Reassign, and checks that the result is as balanced as a placement from scratch
+// reassign calls Placement.reassign, and checks that the result is as balanced as a placement from scratch
 // and that moved is the number of new owners.
 func reassign(t *testing.T, p *Placement, members []Member, n int) (*Placement, int) {
 	t.Helper()
 	before := p.owners
-	next, moved, err := p.Reassign(p.Epoch+1, members, n)
+	next, moved, err := p.reassign(p.Epoch+1, members, n)
 	if err != nil {
 		t.Fatalf("%d to %d members, N = %d to %d: %v", len(p.Members), len(members), p.N, n, err)
 	}
@@ -308,7 +308,7 @@ func TestReassignRefuses(t *testing.T) {
 	}{
 		"the same epoch": {1, 3}, "an epoch before": {0, 3}, "too many replicas": {2, 4},
 	} {
-		next, _, err := p.Reassign(c.epoch, p.Members, c.n)
+		next, _, err := p.reassign(c.epoch, p.Members, c.n)
 		var typed *PlacementError
 		if next != nil || !errors.As(err, &typed) {
 			t.Errorf("%s: %v", name, err)

@@ -290,9 +290,9 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 
 	case Switching:
 		// Wait until so many old owners have stored this phase that they can no longer serve
-		// requests without the new owners; see Ownership.Sealed.
+		// requests without the new owners; see Ownership.sealed.
 		stored := func(id NodeID) bool { return s.Stored(id) >= o.Since }
-		if !o.Sealed(stored, s.t.isLost) {
+		if !o.sealed(stored, s.t.isLost) {
 			id := filter(s.t.notLost(o.From), func(id NodeID) bool { return !stored(id) })[0]
 			s.wait(waitsToSwitch, "%s has yet to store the topology that reassigns partition %d%s",
 				id, part, s.downSuffix(id))

@@ -30,11 +30,11 @@ type Write struct {
 }
 
 const (
-	// MaxBatchWrites limits the writes of a batch, and MaxBatchBytes the size of its keys and
+	// MaxBatchWrites limits the writes of a batch, and maxBatchBytes the size of its keys and
 	// values. A node holds the whole batch in memory and blocks other writes to the partition while
 	// it stores the batch.
 	MaxBatchWrites = 1000
-	MaxBatchBytes  = MaxObjectValueBytes
+	maxBatchBytes  = MaxObjectValueBytes
 )
 
 // BatchError reports why a batch was rejected. Nothing was written. It matches ErrBadRequest.
@@ -196,9 +196,9 @@ func (o *Op) checkBatch() error {
 		keys = append(keys, w.Key)
 	}
 
-	if size > MaxBatchBytes {
+	if size > maxBatchBytes {
 		return &BatchError{fmt.Sprintf("it has %d bytes of keys and values, more than %d", size,
-			MaxBatchBytes)}
+			maxBatchBytes)}
 	}
 
 	slices.SortFunc(keys, bytes.Compare)

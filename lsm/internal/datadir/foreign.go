@@ -22,9 +22,9 @@ import (
 var ErrNotOwn = errors.New("kvd does not recognize its contents, and does not need it; move it " +
 	"out of the data directory")
 
-// CheckOwn fails unless the contents of a file show that the engine has written it, completely or
+// checkOwn fails unless the contents of a file show that the engine has written it, completely or
 // in part. A file with nothing but zeros counts as one that it had just created.
-func CheckOwn(fsys vfs.FS, name string) error {
+func checkOwn(fsys vfs.FS, name string) error {
 	f, size, err := OpenSized(fsys, name)
 	if err != nil {
 		return err
@@ -75,7 +75,7 @@ func CheckNew(fsys vfs.FS, dir string) error {
 
 	for _, base := range suspects(names) {
 		name := filepath.Join(dir, base)
-		err := CheckOwn(fsys, name)
+		err := checkOwn(fsys, name)
 		if errors.Is(err, ErrNotOwn) {
 			return fmt.Errorf("%w: %s belongs to another program; move it, or choose another "+
 				"directory", ErrForeign, name)

@@ -27,7 +27,7 @@ func (r *Remover) Remove(name string) error {
 // RemoveFound is like Remove, for a file of which only the name is known. It fails unless the
 // contents show that the engine has written the file.
 func (r *Remover) RemoveFound(name string) error {
-	if err := CheckOwn(r.FS, name); err != nil {
+	if err := checkOwn(r.FS, name); err != nil {
 		return r.record(name, err)
 	}
 	return r.Remove(name)

@@ -86,8 +86,8 @@ const (
 	unlimited = math.MaxInt64 / 4 // stands for no limit, and leaves room for sums
 )
 
-// Plan divides the space of u. If the capacity is unknown, it imposes no limit, and Bulk is 0.
-func (c Config) Plan(u Usage) Plan {
+// plan divides the space of u. If the capacity is unknown, it imposes no limit, and Bulk is 0.
+func (c Config) plan(u Usage) Plan {
 	if u.Capacity == 0 {
 		return Plan{Available: unlimited, CompactionSpace: unlimited, DeleteSpace: unlimited,
 			Last: unlimited, Restore: unlimited, MemtableBytes: unlimited,

@@ -12,7 +12,7 @@ func TestReserveFollowsTheVolume(t *testing.T) {
 		{1 << 40, 64 << 20, 5314 << 20},
 	} {
 		config := Config{MemtableBytes: 64 << 20, PrewriteBytes: min(c.capacity/256, 1<<20)}
-		p := config.Plan(Usage{Capacity: c.capacity, Free: c.capacity / 2, Tables: c.capacity / 2})
+		p := config.plan(Usage{Capacity: c.capacity, Free: c.capacity / 2, Tables: c.capacity / 2})
 		if p.MemtableBytes != c.memtable || (p.Reserve+1<<19)>>20 != c.reserve>>20 {
 			t.Errorf("%d MiB: memtables of %d KiB and a reserve of %d KiB", c.capacity>>20, p.MemtableBytes>>10,
 				p.Reserve>>10)
@@ -23,10 +23,10 @@ func TestReserveFollowsTheVolume(t *testing.T) {
 func TestCompactionsDoNotRejectWritesUntilFlushesAreAtRisk(t *testing.T) {
 	config := Config{MemtableBytes: 64 << 20, PrewriteBytes: 1 << 20}
 	u := Usage{Capacity: 400 << 20, Free: 150 << 20, Tables: 250 << 20}
-	idle := config.Plan(u)
+	idle := config.plan(u)
 	u.Free, u.Outputs = u.Free-idle.CompactionSpace, idle.CompactionSpace
 	// A memtable takes its space twice, in the WAL and in an SSTable, until its flush has ended.
-	if p := config.Plan(u); p.Available <= 2*p.MemtableBytes || p.Available > 3*p.MemtableBytes {
+	if p := config.plan(u); p.Available <= 2*p.MemtableBytes || p.Available > 3*p.MemtableBytes {
 		t.Errorf("%d bytes are available beside the largest compaction", p.Available)
 	}
 }
@@ -38,7 +38,7 @@ func TestConfiguredReserveCoversDeletes(t *testing.T) {
 		{128 << 20, 16 << 20, 128 << 20},
 		{10 << 30, 64 << 20, 10 << 30},
 	} {
-		p := Config{MemtableBytes: 64 << 20, PrewriteBytes: 1 << 20, ReserveBytes: c.configured}.Plan(u)
+		p := Config{MemtableBytes: 64 << 20, PrewriteBytes: 1 << 20, ReserveBytes: c.configured}.plan(u)
 		if p.MemtableBytes != c.memtable || p.Reserve>>20 != c.reserve>>20 {
 			t.Errorf("%d bytes: memtables of %d bytes and a reserve of %d", c.configured, p.MemtableBytes, p.Reserve)
 		}
@@ -52,7 +52,7 @@ func TestDefaultBaseLevelFollowsTheMemtables(t *testing.T) {
 		c := Config{MemtableBytes: int64(x.memtable << 20)}
 		c.Compaction.BaseBytes = x.explicit << 20
 		for _, u := range []Usage{{}, {Capacity: 1 << 40, Free: 1 << 40}} {
-			if got := c.Plan(u).Compaction.BaseBytes >> 20; got != x.want {
+			if got := c.plan(u).Compaction.BaseBytes >> 20; got != x.want {
 				t.Errorf("%+v, capacity %d: %d MiB", x, u.Capacity, got)
 			}
 		}

@@ -82,7 +82,7 @@ func NewSpace(c Config, fsys vfs.FS, dir string, log *slog.Logger, observe func(
 	s := &Space{config: c, fs: fsys, dir: dir, log: log, observe: observe,
 		token: make(chan struct{}, 1), granted: firstGrantBytes, quota: quota{fs: fsys, dir: dir},
 		ballast: ballast{fs: fsys, name: filepath.Join(dir, datadir.BallastName)}}
-	s.state.Store(&State{Plan: c.Plan(Usage{}), WriteLimit: unlimited})
+	s.state.Store(&State{Plan: c.plan(Usage{}), WriteLimit: unlimited})
 	return s
 }
 
@@ -246,7 +246,7 @@ func (s *Space) measureLocked() *State {
 		s.adjustBallast(&u)
 	}
 
-	p := s.config.Plan(u)
+	p := s.config.plan(u)
 	if s.ballast.released > 0 {
 		// Under a quota, the reported free space may not exist. Only the released space is certain.
 		p.CompactionSpace = min(p.CompactionSpace, s.ballast.released)
@@ -302,7 +302,7 @@ func (s *Space) observeConsistently(reading Usage) Usage {
 	for attempt := 1; ; attempt++ {
 		u := reading
 		s.observe(&u)
-		if attempt == maxAttempts || s.config.Plan(u).Available >= s.wanted {
+		if attempt == maxAttempts || s.config.plan(u).Available >= s.wanted {
 			return u
 		}
 		used, capacity, err := s.quota.usage()
@@ -323,7 +323,7 @@ func (s *Space) ballastTarget(u Usage, p Plan) int64 {
 // until this function has restored the ballast and has reset that field to 0.
 func (s *Space) adjustBallast(u *Usage) {
 	b := &s.ballast
-	p := s.config.Plan(*u)
+	p := s.config.plan(*u)
 	target := min(s.ballastTarget(*u, p), p.MaxBallast)
 
 	// Under an unknown quota, the only sign that there is space again is that the ballast regains

@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// StallAfter is how long an operation must be pending to count as a stall.
-	StallAfter = 5 * time.Second
+	// stallAfter is how long an operation must be pending to count as a stall.
+	stallAfter = 5 * time.Second
 	// A sync gets one more second for each syncBytesPerSecond that it has to write, up to
 	// maxSyncGrace, so that a large file on a busy disk is not taken for a stall.
 	syncBytesPerSecond, maxSyncGrace = 16 << 20, 4 * time.Second
@@ -33,7 +33,7 @@ type Stall struct {
 // operation names a kind of operation on one file.
 type operation struct {
 	verb, name string
-	grace      atomic.Int64 // a time.Duration in addition to StallAfter
+	grace      atomic.Int64 // a time.Duration in addition to stallAfter
 }
 
 // slot holds one pending operation.
@@ -146,7 +146,7 @@ func (w *Watchdog) check() {
 		}
 
 		w.armLocked()
-		limit := StallAfter + time.Duration(now.op.grace.Load())
+		limit := stallAfter + time.Duration(now.op.grace.Load())
 		if now.pending >= limit && now.pending > oldest.pending {
 			oldest = now
 		}

@@ -31,7 +31,7 @@ type Writer struct {
 	HasIngested bool          // the current manifest has ingested SSTables (format kvd-5)
 	HasZstd     bool          // the current manifest has SSTables with zstd (format kvd-6)
 	HasExpiry   bool          // the SSTables or the WAL may contain expiring entries
-	HasValues   bool          // the current manifest has separated values (format kvd-8)
+	hasValues   bool          // the current manifest has separated values (format kvd-8)
 	Restoring   bool          // CURRENT is named datadir.RestoringName
 
 	Num          uint64      // file number of the current manifest
@@ -74,7 +74,7 @@ func (m *Writer) needsNewerFormat(e *Edit) bool {
 	return (e.hasObjects() && !m.HasObjects) ||
 		(e.hasIngested() && !m.HasIngested) ||
 		(e.hasZstd() && !m.HasZstd) ||
-		(e.hasValues() && !m.HasValues)
+		(e.hasValues() && !m.hasValues)
 }
 
 // CurrentText returns the contents of CURRENT for manifest num.
@@ -88,7 +88,7 @@ func (m *Writer) WrittenFormat() int { return int(m.written.Load()) }
 func (m *Writer) format() string {
 	format := datadir.FormatName
 	switch {
-	case m.HasValues:
+	case m.hasValues:
 		format = datadir.FormatValues
 	case m.HasExpiry:
 		format = datadir.FormatExpiry
@@ -159,7 +159,7 @@ func (m *Writer) rotate(snapshot *Edit, num uint64) error {
 	m.HasObjects = snapshot.hasObjects()
 	m.HasIngested = snapshot.hasIngested()
 	m.HasZstd = snapshot.hasZstd()
-	m.HasValues = snapshot.hasValues()
+	m.hasValues = snapshot.hasValues()
 	m.HasExpiry = m.HasExpiry || snapshot.HasExpiry()
 
 	// The new manifest and its name must be durable before CURRENT refers to it.

@@ -28,7 +28,7 @@ func (h *RetainedRuns) Watch(r *Run) {
 	h.runs = slices.DeleteFunc(h.runs, func(old heldRun) bool { return old.holders.Sum() == 0 })
 
 	r.holders = new(rcu.Counter)
-	h.runs = append(h.runs, heldRun{r.holders, len(r.Items) * RunItemBytes})
+	h.runs = append(h.runs, heldRun{r.holders, len(r.Items) * runItemBytes})
 }
 
 // Bytes returns the size of the latest run, and of the earlier ones that had holders when it was

@@ -50,8 +50,8 @@ type runItem struct {
 	Node uint32
 }
 
-// RunItemBytes is the memory that a Run takes for each entry.
-const RunItemBytes = int(unsafe.Sizeof(runItem{}))
+// runItemBytes is the memory that a Run takes for each entry.
+const runItemBytes = int(unsafe.Sizeof(runItem{}))
 
 // NewRun sorts the nodes in the words [from, to) of a, which must all be completely written. n is
 // the expected number of nodes. Memory corruption can make the actual number differ.
@@ -142,7 +142,7 @@ func (s *SortStep) end() {
 // scratch space for the sort.
 func (r *Run) alloc(n int, isLongLived bool) (spare []runItem) {
 	const minMappedBytes = 1 << 20 // less is not worth a mapping of its own
-	if bytes := 2 * int64(n) * int64(RunItemBytes); isLongLived && bytes >= minMappedBytes {
+	if bytes := 2 * int64(n) * int64(runItemBytes); isLongLived && bytes >= minMappedBytes {
 		if m, err := offheap.Alloc(bytes, minMappedBytes); err == nil {
 			r.Memory = m
 			both := unsafe.Slice((*runItem)(unsafe.Pointer(unsafe.SliceData(m.Words))), 2*n)

@@ -235,7 +235,7 @@ func TestPointIndexSharesOneSlot(t *testing.T) {
 					at, key := uint32(FirstOffset+i*words), i%keys
 					k := sstable.MakeKey(fmt.Appendf(nil, "%d", key), sstable.Seq(i+1), sstable.KindPut)
 					a.WriteNode(at, 0, k, nil)
-					x.Insert(at, hash(key))
+					x.insert(at, hash(key))
 				}
 			})
 		}
@@ -279,7 +279,7 @@ func TestOldVersionOfAHotKeyIsFoundInFewSteps(t *testing.T) {
 		for seq, at := sstable.Seq(1), uint32(FirstOffset); seq <= versions; seq++ {
 			newest = at
 			at = a.WriteNode(at, 0, sstable.MakeKey(user, seq, sstable.KindPut), value)
-			x.Insert(newest, Hash(user))
+			x.insert(newest, Hash(user))
 		}
 
 		maxSteps := 0

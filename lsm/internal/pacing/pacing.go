@@ -37,8 +37,8 @@ func From(ctx context.Context) Yield {
 // the disk against the processor. The scheduler finds the actual limit.
 func DiskTime(bytes int64) time.Duration { return time.Duration(4 * bytes) }
 
-// StepBytes is the most that one step transfers, so that no request queues behind more.
-const StepBytes = 128 << 10
+// stepBytes is the most that one step transfers, so that no request queues behind more.
+const stepBytes = 128 << 10
 
 // Reader returns r with steps that call the Yield of ctx, if there is one. The time between reads
 // is not charged, because the caller may be waiting for an object store.
@@ -72,12 +72,12 @@ func (r *reader) ReadAt(p []byte, off int64) (n int, err error) {
 	for n < len(p) && err == nil {
 		began := time.Now()
 		got := 0
-		got, err = r.from.ReadAt(p[n:min(n+StepBytes, len(p))], off+int64(n))
+		got, err = r.from.ReadAt(p[n:min(n+stepBytes, len(p))], off+int64(n))
 		n += got
 
 		// Small reads accumulate until they have cost as much as one whole step.
 		used := r.used.Add(int64(time.Since(began) + r.perByte*time.Duration(got)))
-		if time.Duration(used) >= r.perByte*StepBytes {
+		if time.Duration(used) >= r.perByte*stepBytes {
 			r.yield(r.ctx, time.Duration(r.used.Swap(0)))
 		}
 	}

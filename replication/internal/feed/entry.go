@@ -22,7 +22,7 @@ type Entry struct {
 	dots     []byte // encoded dots of the siblings that a change has added
 
 	// Only a marker has these.
-	Source Source
+	source Source
 	parts  []byte // an encoded Set
 }
 
@@ -51,7 +51,7 @@ func NewChange(millis int64, key []byte, old version.Clock, siblings []version.S
 
 // NewMarker returns the entry for data of some partitions that a node takes from a source.
 func NewMarker(millis int64, source Source, parts Set) Entry {
-	return Entry{Millis: millis, Source: source, parts: parts.encode()}
+	return Entry{Millis: millis, source: source, parts: parts.encode()}
 }
 
 // IsMarker reports whether the entry is a marker.
@@ -85,8 +85,8 @@ func (e *Entry) AppendTo(dst []byte) []byte {
 	if !e.IsMarker() {
 		return fields.AppendField(dst, e.dots)
 	}
-	dst = binary.LittleEndian.AppendUint32(dst, e.Source.Node)
-	dst = binary.LittleEndian.AppendUint64(dst, e.Source.Disk)
+	dst = binary.LittleEndian.AppendUint32(dst, e.source.Node)
+	dst = binary.LittleEndian.AppendUint64(dst, e.source.Disk)
 	return fields.AppendField(dst, e.parts)
 }
 
@@ -107,7 +107,7 @@ func (d *decoder) entry() (e Entry) {
 		}
 		return e
 	}
-	e.Source = Source{Node: d.Fixed32(), Disk: d.Fixed64()}
+	e.source = Source{Node: d.Fixed32(), Disk: d.Fixed64()}
 	e.parts = d.Field()
 	if _, ok := decodeSet(e.parts); !ok {
 		d.Fail("invalid set of partitions")

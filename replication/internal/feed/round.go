@@ -259,11 +259,11 @@ func (r *Round) noteMarker(receiver *journal, e *Entry) {
 	parts := e.partitions()
 	// The copied data may have keys that the last scan, or the one in progress, has not seen.
 	receiver.missed = receiver.missed.union(parts.intersect(c.unconfirmed.union(c.scanning)))
-	source := c.find(e.Source.Node)
+	source := c.find(e.source.Node)
 	if source != nil && source.Disk == 0 {
-		source.Disk = e.Source.Disk
+		source.Disk = e.source.Disk
 	}
-	if source == nil || source.Disk != e.Source.Disk || source.Disk == 0 {
+	if source == nil || source.Disk != e.source.Disk || source.Disk == 0 {
 		c.unread = c.unread.union(parts) // the journal with the entries is gone or unknown
 		return
 	}

@@ -28,7 +28,7 @@ func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool
 	switch {
 	case m.Kind == Query:
 		resp.Kind = Open // as far as this acceptor knows, bootstrap has not finished
-	case m.Ballot.Compare(r.Promised) < 0:
+	case m.Ballot.compare(r.Promised) < 0:
 		resp.Kind = Refused
 		resp.Last = r.Promised
 	case m.Kind == Prepare:

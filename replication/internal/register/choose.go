@@ -114,7 +114,7 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 	p.base = v.Made
 	next.Version = v.Version + 1
 	next.Before = v.Before
-	next.Made = append([]Ballot{p.ballot}, v.Made[:min(len(v.Made), MaxMade-1)]...)
+	next.Made = append([]Ballot{p.ballot}, v.Made[:min(len(v.Made), maxMade-1)]...)
 	if changesVoters {
 		next.Before = v.Voters
 	}
@@ -157,7 +157,7 @@ func checkVoters(voters []Voter) error {
 		fault = "no voters, or voters without disk IDs"
 	}
 	if fault != "" {
-		return &FormatError{"value", fault}
+		return &formatError{"value", fault}
 	}
 	return nil
 }

@@ -27,7 +27,7 @@
 // # Errors
 //
 // [ring.ErrNoMajority] means that the change was not made and never will be. [ErrInDoubt] means
-// that its outcome is unknown. Decoding invalid bytes returns a [FormatError].
+// that its outcome is unknown. Decoding invalid bytes returns a formatError.
 //
 // # Changing the voters
 //

@@ -9,10 +9,10 @@ import (
 
 // assertVote checks the step of an acceptor from r to next, in which it has made the response resp.
 func (r Record) assertVote(next *Record, resp *Message) {
-	invariants.Assert(next.Promised.Compare(r.Promised) >= 0, "a voter's promise never decreases")
+	invariants.Assert(next.Promised.compare(r.Promised) >= 0, "a voter's promise never decreases")
 
-	wasCorrupt := r.Accepted.Compare(r.Promised) > 0
-	invariants.Assert(wasCorrupt || next.Accepted.Compare(next.Promised) <= 0,
+	wasCorrupt := r.Accepted.compare(r.Promised) > 0
+	invariants.Assert(wasCorrupt || next.Accepted.compare(next.Promised) <= 0,
 		"the accepted ballot is at most the promised one")
 
 	isSameVote := next.Accepted == r.Accepted && isSameValue(&next.Value, &r.Value)

@@ -34,10 +34,10 @@ type Message struct {
 	Value  Value  // Promised, Accept
 }
 
-// FormatError reports an invalid message, record or value.
-type FormatError struct{ What, Reason string }
+// formatError reports an invalid message, record or value.
+type formatError struct{ What, Reason string }
 
-func (e *FormatError) Error() string {
+func (e *formatError) Error() string {
 	return fmt.Sprintf("malformed register %s: %s", e.What, e.Reason)
 }
 
@@ -184,7 +184,7 @@ func (d *decoder) voter() Voter {
 
 func (d *decoder) made() (list []Ballot) {
 	n := d.Uvarint()
-	if n > MaxMade {
+	if n > maxMade {
 		d.Fail("too many recorded changes")
 	}
 	for ; n > 0 && d.Reason == ""; n-- {
@@ -194,7 +194,7 @@ func (d *decoder) made() (list []Ballot) {
 }
 
 func (d *decoder) voters() (list []Voter) {
-	for n := d.Uvarint(); n > 0 && d.Reason == "" && len(list) <= MaxVoters; n-- {
+	for n := d.Uvarint(); n > 0 && d.Reason == "" && len(list) <= maxVoters; n-- {
 		list = append(list, d.voter())
 	}
 	if fault := validateVoters(list); fault != "" {
@@ -213,7 +213,7 @@ func (d *decoder) end(what string) error {
 		d.Fail("trailing bytes")
 	}
 	if d.Reason != "" {
-		return &FormatError{what, d.Reason}
+		return &formatError{what, d.Reason}
 	}
 	return nil
 }

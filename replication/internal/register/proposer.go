@@ -107,7 +107,7 @@ func (p *Proposal) Receive(m *Message) []Message {
 	if !m.Voter.isOneOf(p.responded) {
 		p.responded = append(p.responded, m.Voter)
 	}
-	if m.Kind == Promised && m.Last.Compare(p.foundAt) > 0 {
+	if m.Kind == Promised && m.Last.compare(p.foundAt) > 0 {
 		p.found = m.Value
 		p.foundAt = m.Last
 	}

@@ -188,10 +188,10 @@ func TestChangeIsFinishedByAnother(t *testing.T) {
 	}
 }
 
-// The change x reaches only one voter, and more than MaxMade changes follow without that voter. The
+// The change x reaches only one voter, and more than maxMade changes follow without that voter. The
 // outcome of x is unknown, because one of them may have been based on it.
 func TestChangeInDoubt(t *testing.T) {
-	for others, want := range map[int]error{MaxMade - 1: nil, MaxMade: ErrInDoubt} {
+	for others, want := range map[int]error{maxMade - 1: nil, maxMade: ErrInDoubt} {
 		s := newScene("abc", Record{})
 		known := Value{Version: 1, Voters: s.voters("abc")}
 		x := s.propose("x", 1, known, "")
@@ -201,7 +201,7 @@ func TestChangeInDoubt(t *testing.T) {
 			s.rounds(s.propose("y", uint64(2+i), known, ""), "bc")
 		}
 		s.rounds(x, "bc")
-		if v, err := x.Result(); err != want || !x.IsDone() || len(v.Made) != MaxMade {
+		if v, err := x.Result(); err != want || !x.IsDone() || len(v.Made) != maxMade {
 			t.Errorf("after %d others: %v, %+v", others, err, v)
 		}
 	}
@@ -211,7 +211,7 @@ func TestChangeInDoubt(t *testing.T) {
 func TestVoters(t *testing.T) {
 	known := Value{Version: 1, Voters: []Voter{{"a", 1}}}
 	for _, voters := range [][]Voter{nil, {{"a", 0}}, {{"a", 1}, {"a", 2}}, {{"", 1}}, {{"a", 1}, {"b", 0}},
-		make([]Voter, MaxVoters+1)} {
+		make([]Voter, maxVoters+1)} {
 		s := newScene("a", Record{})
 		p := &sceneProposal{Proposal: NewProposal("", ring.NodeID("a"), 1, known, func(v Value) (Value, error) {
 			v.Voters = voters
@@ -220,7 +220,7 @@ func TestVoters(t *testing.T) {
 		p.out = p.Next()
 		s.rounds(p, "a")
 		v, err := p.Result()
-		if _, ok := errors.AsType[*FormatError](err); !ok || !p.IsDone() || len(v.Voters) != 1 {
+		if _, ok := errors.AsType[*formatError](err); !ok || !p.IsDone() || len(v.Voters) != 1 {
 			t.Errorf("%v: %v, %+v", voters, err, v)
 		}
 	}

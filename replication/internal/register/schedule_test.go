@@ -339,7 +339,7 @@ func (s *schedule) accepted(b Ballot, by Voter) {
 
 func (s *schedule) chosen(b Ballot) {
 	early, late := s.last, b
-	if late.Compare(early) < 0 {
+	if late.compare(early) < 0 {
 		early, late = late, early
 	}
 	if !s.follows(late, early) {
@@ -357,7 +357,7 @@ func (s *schedule) chosen(b Ballot) {
 }
 
 func (s *schedule) follows(late, early Ballot) bool {
-	for late.Compare(early) > 0 {
+	for late.compare(early) > 0 {
 		late = s.rounds[late].parent
 	}
 	return late == early
@@ -384,7 +384,7 @@ func (s *schedule) onResponse(w *work, m *Message) {
 	if !s.follows(w.chosenAt, w.begun) {
 		s.failf("%v had ended before %v began, which does not follow it", w.begun, w.chosenAt)
 	}
-	if w.chosenAt.Compare(s.ended) > 0 {
+	if w.chosenAt.compare(s.ended) > 0 {
 		s.ended = w.chosenAt
 	}
 	if w.IsDone() {

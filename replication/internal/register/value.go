@@ -15,8 +15,8 @@ type Ballot struct {
 	Proposal uint64      // distinguishes the proposals of Node
 }
 
-// Compare returns -1, 0 or +1 if b is lower than, equal to or higher than o.
-func (b Ballot) Compare(o Ballot) int {
+// compare returns -1, 0 or +1 if b is lower than, equal to or higher than o.
+func (b Ballot) compare(o Ballot) int {
 	return cmp.Or(cmp.Compare(b.Round, o.Round), cmp.Compare(b.Node, o.Node),
 		cmp.Compare(b.Proposal, o.Proposal))
 }
@@ -45,8 +45,8 @@ type Value struct {
 	Data    []byte
 }
 
-// MaxMade is the maximum length of Value.Made.
-const MaxMade = 8
+// maxMade is the maximum length of Value.Made.
+const maxMade = 8
 
 // lastMade returns the ballot of the last change, or the zero Ballot if there was none.
 func (v *Value) lastMade() (b Ballot) {
@@ -59,7 +59,7 @@ func (v *Value) lastMade() (b Ballot) {
 // remembersSince reports whether v.Made lists every change since an earlier value, whose Made is
 // the argument. That holds if v.Made has never been truncated, or if the two lists still overlap.
 func (v *Value) remembersSince(earlier []Ballot) bool {
-	return len(v.Made) < MaxMade ||
+	return len(v.Made) < maxMade ||
 		slices.ContainsFunc(earlier, func(b Ballot) bool { return slices.Contains(v.Made, b) })
 }
 
@@ -73,7 +73,7 @@ func BootstrapValue(nodes []ring.NodeID, data []byte) Value {
 }
 
 // Recovery returns the first value of a new register, after a majority of the voters was lost. It
-// returns a [*FormatError] if voters is not a valid list of voters with disk IDs.
+// returns a *formatError if voters is not a valid list of voters with disk IDs.
 func Recovery(turn uint64, voters []Voter, data []byte) (Value, error) {
 	return Value{Version: turn, Voters: voters, Data: data}, checkVoters(voters)
 }
@@ -107,13 +107,13 @@ func (v *Value) CanChange(available []Voter) bool {
 	return isQuorum(v.Voters, available) && isQuorum(v.Before, available)
 }
 
-// MaxVoters is the maximum length of a list of voters.
-const MaxVoters = 16
+// maxVoters is the maximum length of a list of voters.
+const maxVoters = 16
 
 // validateVoters returns the reason why a list of voters is invalid, or "" if it is valid. A node
 // must not appear twice, because it would count twice toward a majority.
 func validateVoters(voters []Voter) string {
-	if len(voters) > MaxVoters {
+	if len(voters) > maxVoters {
 		return "too many voters"
 	}
 	for i, v := range voters {

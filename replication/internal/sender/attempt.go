@@ -54,7 +54,7 @@ func (c *Call) chooseMethod(op *wire.Op) method {
 	switch isWrite := op.Kind == wire.KindWrite; {
 	case c.attempt.IsInquiry:
 		return tracked
-	case c.write.IsInDoubt():
+	case c.write.isInDoubt():
 		return bounded
 	case !c.to.TakesAttempts || c.isPlain || !op.Changes():
 		return plain

@@ -81,8 +81,8 @@ func (w *Write) Abandon() {
 	w.doublings = min(w.doublings+1, maxDoublings)
 }
 
-// IsInDoubt reports whether an attempt has been abandoned. Any error is then an unknown outcome.
-func (w *Write) IsInDoubt() bool { return w.floor > 0 }
+// isInDoubt reports whether an attempt has been abandoned. Any error is then an unknown outcome.
+func (w *Write) isInDoubt() bool { return w.floor > 0 }
 
 // Handle takes the response to the last attempt. It returns the response that the write would have
 // had without a ceiling, or false if another attempt is needed after the Pause.

@@ -73,7 +73,7 @@ func FuzzHandle(f *testing.F) {
 		var clock Clock
 		w.Prepare(new(wire.Op), 0, &clock, 0)
 		inner, isFinal := w.Handle(response, &clock, time.Second)
-		if !bytes.HasPrefix(response, inner) || !isFinal && !IsRefusal(response) || isFinal && w.IsInDoubt() {
+		if !bytes.HasPrefix(response, inner) || !isFinal && !IsRefusal(response) || isFinal && w.isInDoubt() {
 			t.Errorf("got %x, %v", inner, isFinal)
 		}
 	})

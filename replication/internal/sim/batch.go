@@ -75,9 +75,9 @@ func (k *Checker) checkBatchAtomicity() {
 	}
 }
 
-// BulkTags are different hash tags of one partition. An independent batch (Setup.Bulk) needs only a
+// bulkTags are different hash tags of one partition. An independent batch (Setup.Bulk) needs only a
 // common partition, so its keys use these.
-var BulkTags = sync.OnceValue(func() (tags []string) {
+var bulkTags = sync.OnceValue(func() (tags []string) {
 	for i := 0; len(tags) < 10; i++ {
 		tag := fmt.Sprintf("{t%d}", i)
 		if ring.PartitionOf([]byte(tag)) == ring.PartitionOf([]byte("t")) {

@@ -30,7 +30,7 @@
 //     [Cluster.Send] does not.
 //   - Time: [Cluster.RunFor], [Cluster.Until] and [Cluster.Settle].
 //   - Network: [Cluster.SetLinks] sets the round trip and the bandwidth. Cluster.Sent,
-//     Cluster.SentByKind and [Node.SentTo] count bytes.
+//     Cluster.SentByKind and Node.sentTo count bytes.
 //   - Faults: [Node.Crash], [Cluster.PauseFor], [Cluster.ReplaceDisk], the methods of Cluster.Net
 //     and the fields of Node.Disk. [Cluster.Heal] ends all but Disk.Space and Disk.WouldBlock.
 //   - State: Node.Core has the subsystems of a running node. Use [Node.Do] for a call that produces

@@ -38,8 +38,8 @@ func withLinks(seed uint64, change func(*Setup)) func(*Setup) {
 	}
 }
 
-// SentTo returns the bytes that all processes of n have sent to m.
-func (n *Node) SentTo(m *Node) int64 { return n.linkTo(m).sent }
+// sentTo returns the bytes that all processes of n have sent to m.
+func (n *Node) sentTo(m *Node) int64 { return n.linkTo(m).sent }
 
 // link is one direction between two nodes. As in the real transport, each traffic class has its own
 // queue, so bulk data delays neither requests nor gossip. It gets the bandwidth that they leave.

@@ -120,7 +120,7 @@ func DrawBatches(s *Setup) {
 // tagged adds a hash tag to a key that begins with k and a digit, so that batches can write it.
 func (s *Setup) tagged(key string) string {
 	if s.Bulk {
-		return s.inBucket(BulkTags()[key[1]-'0'] + key)
+		return s.inBucket(bulkTags()[key[1]-'0'] + key)
 	}
 	return s.inBucket("{t}" + key)
 }

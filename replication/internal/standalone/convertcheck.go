@@ -80,11 +80,11 @@ func (s *Store) findTooLarge(ctx context.Context) error {
 const SpareDiskBytes = 250e6
 
 // SpaceError means that there is not enough free disk space for a second copy of the data.
-type SpaceError struct{ Needed, Free int64 }
+type SpaceError struct{ needed, free int64 }
 
 func (e *SpaceError) Error() string {
 	return fmt.Sprintf("converting to a cluster copies the node's data, which needs %d MB of "+
-		"free disk space; only %d MB are free", e.Needed/1e6, e.Free/1e6)
+		"free disk space; only %d MB are free", e.needed/1e6, e.free/1e6)
 }
 
 // checkDiskSpace returns a *SpaceError if fewer than bytes plus SpareDiskBytes are free.

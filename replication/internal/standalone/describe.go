@@ -14,14 +14,14 @@ import (
 	"kvd/replication/wire"
 )
 
-// Name takes the place of a node ID, which a standalone node does not have.
-const Name ring.NodeID = "standalone"
+// nodeName takes the place of a node ID, which a standalone node does not have.
+const nodeName ring.NodeID = "standalone"
 
 // Members describes the node as the only member, with one partition that holds all keys. It omits
 // the address, which the client fills in. With withBound, it also reports an upper bound on all
 // versions that the node has assigned.
 func (s *Store) Members(withBound bool) (wire.ClusterMembers, error) {
-	self := wire.MemberState{ID: Name, Weight: 1, State: "full", Alive: "alive", Partitions: 1,
+	self := wire.MemberState{ID: nodeName, Weight: 1, State: "full", Alive: "alive", Partitions: 1,
 		Bytes: s.diskBytes(), DiskFull: s.db.Disk().IsFull}
 	if withBound && s.versions.err == nil {
 		// The bound is the last version of the current round; see versions.go.
@@ -47,10 +47,10 @@ func (s *Store) Explain(ctx context.Context, key []byte, now int64) (wire.Explan
 		return wire.Explanation{}, err
 	}
 
-	policy := s.Policy(key)
+	policy := s.policy(key)
 	winner := s.Resolve(key, o)
 	live := winner.ValuesAt(now)
-	has := wire.ReplicaHas{Node: Name, Owner: true, State: "alive", Response: "object"}
+	has := wire.ReplicaHas{Node: nodeName, Owner: true, State: "alive", Response: "object"}
 	for _, v := range o.Siblings {
 		item := wire.ExplainedItem{Bytes: len(v.Value)}
 		if policy == version.Linearizable {
@@ -75,9 +75,9 @@ func (s *Store) Explain(ctx context.Context, key []byte, now int64) (wire.Explan
 	}
 
 	x := wire.Explanation{Key: string(key), Partition: wire.AllKeys, Bucket: policy.String(),
-		Owners: []ring.NodeID{Name}, Replicas: []wire.ReplicaHas{has},
+		Owners: []ring.NodeID{nodeName}, Replicas: []wire.ReplicaHas{has},
 		Winner: has.Siblings[:len(winner.Siblings)], WinnerWhy: why,
-		HintsPending: map[ring.NodeID]int{}, Responder: Name, Standalone: true}
+		HintsPending: map[ring.NodeID]int{}, Responder: nodeName, Standalone: true}
 	if policy != version.Linearizable {
 		x.Context = base64.RawURLEncoding.EncodeToString(s.AppendCausalContext(nil, key, live))
 	}

@@ -203,7 +203,7 @@ func (s *Store) AppendJournalResponse(dst, prefix, body []byte) ([]byte, error) 
 
 	page.Layout = feed.StandaloneLayout.ID
 	history := feed.History{Cluster: s.db.ID(), IsStandalone: true, Generation: disk,
-		Policy: s.Policy(prefix)}
+		Policy: s.policy(prefix)}
 	head := feed.Response{History: history, Millis: time.Now().UnixMilli(),
 		Layout: feed.StandaloneLayout}
 	return append(feed.AppendResponse(dst, &head, &r.Request), page.Encode()...), nil

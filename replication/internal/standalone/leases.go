@@ -67,7 +67,7 @@ func (t *Leases) Open(s *Store, user string) (wire.SnapshotLease, error) {
 	if t.open == nil {
 		t.open = map[wire.SnapshotHandle]*lease{}
 	}
-	t.open[h] = &lease{snapshot: s.Snapshot(), user: user, ends: time.Now().Add(maxSnapshotAge),
+	t.open[h] = &lease{snapshot: s.snapshot(), user: user, ends: time.Now().Add(maxSnapshotAge),
 		timer: time.AfterFunc(leasePeriod, func() { t.Release(h, user) })}
 	return wire.SnapshotLease{Handle: h, Period: leasePeriod}, nil
 }

@@ -74,9 +74,9 @@ func (c *bucketConfig) isVersioned(key []byte) bool {
 	return c.policyOf(key) == version.Linearizable
 }
 
-// Policy returns the policy of the bucket that contains key. A database in the legacy plain layout
+// policy returns the policy of the bucket that contains key. A database in the legacy plain layout
 // (isObjects is false; see layout.go) stores only the last write of a key.
-func (s *Store) Policy(key []byte) version.Policy {
+func (s *Store) policy(key []byte) version.Policy {
 	if !s.isObjects {
 		return version.LastWriterWins
 	}
@@ -264,7 +264,7 @@ func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, er
 
 	// The epoch is 1, and there is one replica. The address, and the cluster ID below, are not
 	// used.
-	place, err := ring.NewPlacement(1, []ring.Member{{ID: Name, Addr: "localhost:1"}}, 1)
+	place, err := ring.NewPlacement(1, []ring.Member{{ID: nodeName, Addr: "localhost:1"}}, 1)
 	if err != nil {
 		return nil, err
 	}

@@ -18,8 +18,8 @@ type Snapshot struct {
 	now   int64 // in Unix milliseconds
 }
 
-// Snapshot returns a snapshot, which the caller must close.
-func (s *Store) Snapshot() *Snapshot {
+// snapshot returns a snapshot, which the caller must close.
+func (s *Store) snapshot() *Snapshot {
 	// The clock is read second, because the sweep may have purged what had expired before.
 	v := s.SnapshotAt(0)
 	v.now = time.Now().UnixMilli()

@@ -66,9 +66,9 @@ type lastRead struct {
 	version uint64 // for Peek
 }
 
-// MaxTxnBytes limits the bytes that a Txn reads, and separately those that it writes. A step that
+// maxTxnBytes limits the bytes that a Txn reads, and separately those that it writes. A step that
 // exceeds the limit fails with a *kv.BatchSizeError.
-const MaxTxnBytes = kv.MaxBatchBytes - kv.MaxValueBytes
+const maxTxnBytes = kv.MaxBatchBytes - kv.MaxValueBytes
 
 // Bytes returns how much of MaxTxnBytes the transaction has used.
 func (t *Txn) Bytes() int { return max(len(t.buf), t.size) }
@@ -129,7 +129,7 @@ func (t *Txn) read(key []byte) storedState {
 	}
 
 	at := len(t.buf)
-	if at > MaxTxnBytes {
+	if at > maxTxnBytes {
 		t.err = cmp.Or(t.err, error(&kv.BatchSizeError{Bytes: at}))
 		return storedState{}
 	}

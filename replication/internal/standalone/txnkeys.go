@@ -39,7 +39,7 @@ func (t *Txn) Keys(prefix []byte, visit func(key []byte) bool) {
 	it := t.s.IterAt(prefix, replica.PrefixEnd(prefix), t.now)
 	for size := 0; it.Next(); {
 		size += len(it.Key()) + it.ValueBytes()
-		if size > MaxTxnBytes {
+		if size > maxTxnBytes {
 			t.Fail(&kv.BatchSizeError{Bytes: size})
 			break
 		}

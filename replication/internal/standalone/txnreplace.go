@@ -9,7 +9,7 @@ const (
 	minReplacedBytes = 128
 	// maxDroppedBytes limits the replaced values. They do not count toward MaxTxnBytes, which would
 	// otherwise no longer limit the time for which a transaction holds the lock.
-	maxDroppedBytes = MaxTxnBytes
+	maxDroppedBytes = maxTxnBytes
 )
 
 // replace overwrites an earlier put of the same key in the current step (see Txn.Step) with w, and

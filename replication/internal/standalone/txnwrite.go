@@ -87,7 +87,7 @@ func (t *Txn) write(w txnWrite) {
 	}
 
 	t.size += w.size()
-	if t.size > MaxTxnBytes {
+	if t.size > maxTxnBytes {
 		t.size -= w.size()
 		t.err = &kv.BatchSizeError{Bytes: t.size + w.size()}
 		return

@@ -45,7 +45,7 @@ func (s *Store) OpenUsers(guard *access.Guard) *Users {
 // load reads the stored policy and passes it to the guard. If authentication is enabled but the
 // policy cannot be read, the guard refuses all callers except nodes and the operator.
 func (u *Users) load() {
-	u.policy, u.err = LoadUsers(u.db)
+	u.policy, u.err = loadUsers(u.db)
 	if u.err != nil && isGuarded(u.db) {
 		u.guard.SetStale()
 	} else {
@@ -53,8 +53,8 @@ func (u *Users) load() {
 	}
 }
 
-// LoadUsers returns the policy of a standalone node, which is nil if it has never had users.
-func LoadUsers(db *lsm.DB) (p *access.Policy, err error) {
+// loadUsers returns the policy of a standalone node, which is nil if it has never had users.
+func loadUsers(db *lsm.DB) (p *access.Policy, err error) {
 	if !hasObjects(db) {
 		return nil, nil // in the plain layout, replica.UsersKey could be an ordinary user key
 	}

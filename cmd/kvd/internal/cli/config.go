@@ -228,13 +228,13 @@ func SuggestCommand(parent *cobra.Command, name string) string {
 		}
 	}
 	if like := parent.SuggestionsFor(name); len(like) > 0 {
-		return Closest(name, like)
+		return closest(name, like)
 	}
 	return ""
 }
 
-// Closest returns the element of names with the smallest edit distance to name.
-func Closest(name string, names []string) string {
+// closest returns the element of names with the smallest edit distance to name.
+func closest(name string, names []string) string {
 	return slices.MinFunc(names, func(a, b string) int {
 		return editDistance(name, a) - editDistance(name, b)
 	})

@@ -54,10 +54,10 @@ func HalfDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(ctx, time.Until(deadline)/2)
 }
 
-// UseBulkTimeout raises the timeout of each request to BulkTimeout, unless the user set --timeout.
+// UseBulkTimeout raises the timeout of each request to bulkTimeout, unless the user set --timeout.
 func (env *Env) UseBulkTimeout() {
 	if env.Origins["timeout"] == OriginDefault {
-		env.Client.requestTimeout = BulkTimeout
+		env.Client.requestTimeout = bulkTimeout
 	}
 }
 
@@ -168,8 +168,8 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 }
 
 const (
-	// BulkTimeout bounds one request of an import, which may wait for flushes and compactions.
-	BulkTimeout = 2 * time.Minute
+	// bulkTimeout bounds one request of an import, which may wait for flushes and compactions.
+	bulkTimeout = 2 * time.Minute
 	// CompactTimeout bounds a request that makes a node read or rewrite all of its data.
 	CompactTimeout = 4 * 24 * time.Hour
 )

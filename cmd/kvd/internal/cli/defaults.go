@@ -55,7 +55,7 @@ func (env *Env) isSet(names ...string) bool {
 }
 
 // hasCredentials reports whether the user has chosen an identity.
-func (env *Env) hasCredentials() bool { return env.Client.Name != "" || env.Client.HasToken() }
+func (env *Env) hasCredentials() bool { return env.Client.Name != "" || env.Client.hasToken() }
 
 // applyConnectionDefaults selects the node of a client command from the user's profile, or else
 // selects the packaged service. Each source provides the address, the trust and the credentials

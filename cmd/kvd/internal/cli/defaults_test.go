@@ -36,15 +36,15 @@ func TestDefaultCredentialsGoOnlyToTheDefaultNode(t *testing.T) {
 	}{
 		{service.Node{}, "", "", ClientSettings{Addr: DefaultListen}},
 		{standalone, "", "", ClientSettings{Addr: "s:1", pin: "pin", operatorToken: token}},
-		{standalone, "", "--token-file=t", ClientSettings{Addr: "s:1", pin: "pin", TokenFile: "t"}},
+		{standalone, "", "--token-file=t", ClientSettings{Addr: "s:1", pin: "pin", tokenFile: "t"}},
 		{standalone, "", "--addr=s:1", ClientSettings{Addr: "s:1"}},
 		{standalone, "", "--pin=other", ClientSettings{Addr: DefaultListen, pin: "other"}},
 		{member, "", "", ClientSettings{Addr: "m:1", TLS: tls, Name: "n1"}},
-		{member, "", "--token-file=t", ClientSettings{Addr: "m:1", TLS: tls, TokenFile: "t"}},
+		{member, "", "--token-file=t", ClientSettings{Addr: "m:1", TLS: tls, tokenFile: "t"}},
 		{member, "", "--cert=app", ClientSettings{Addr: "m:1", TLS: tls, Name: "app"}},
 		{member, "", "--tls=/x", ClientSettings{Addr: DefaultListen, TLS: "/x"}},
 		{member, profile, "", ClientSettings{Addr: "a:1,b:1", TLS: "/p", Name: "app"}},
-		{member, profile, "--token-file=t", ClientSettings{Addr: "a:1,b:1", TLS: "/p", TokenFile: "t"}},
+		{member, profile, "--token-file=t", ClientSettings{Addr: "a:1,b:1", TLS: "/p", tokenFile: "t"}},
 		{member, profile, "--addr=a:1", ClientSettings{Addr: "a:1"}},
 	} {
 		runtimeDir := t.TempDir()

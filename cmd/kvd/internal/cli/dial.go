@@ -37,9 +37,9 @@ type ClientSettings struct {
 	Timeout        time.Duration
 	requestTimeout time.Duration // timeout of each request; 0 means Timeout
 	TLS, Name      string        // the certificate directory, and this client's name in it
-	TokenFile      string        // the file with this client's token; it overrides KVD_TOKEN
+	tokenFile      string        // the file with this client's token; it overrides KVD_TOKEN
 
-	IgnoresToken  bool   // TokenFile and KVD_TOKEN do not apply
+	IgnoresToken  bool   // tokenFile and KVD_TOKEN do not apply
 	operatorToken string // used if the user specifies no token; see Env.UseNode
 }
 
@@ -56,7 +56,7 @@ func (env *Env) AddClientFlags(cmd *cobra.Command) {
 	AddTLSFlag(cmd, &env.Client.TLS)
 	f.StringVar(&env.Client.Name, "cert", "",
 		"name of the client certificate in the --tls directory, for a cluster that requires one")
-	f.StringVar(&env.Client.TokenFile, "token-file", "",
+	f.StringVar(&env.Client.tokenFile, "token-file", "",
 		"file with the token of a user, if authentication is enabled (default: the token in "+
 			tokenVariable+")")
 	f.DurationVar(&env.Client.Timeout, "timeout", 10*time.Second, timeoutUsage(cmd.Name()))
@@ -178,8 +178,8 @@ func (env *Env) Caller(addr string) (*netquic.Client, error) {
 	}
 
 	// With a token file, the client reads the token again later, so that it can be rotated.
-	if s.HasToken() {
-		o.Reload.Token = s.TokenFile
+	if s.hasToken() {
+		o.Reload.Token = s.tokenFile
 	}
 	o.CallTimeout = cmp.Or(s.requestTimeout, s.Timeout)
 	return netquic.NewClient(addr, o)
@@ -189,21 +189,21 @@ func (env *Env) Caller(addr string) (*netquic.Client, error) {
 // other users of a machine can see command lines.
 const tokenVariable = "KVD_TOKEN"
 
-// HasToken reports whether the user has specified a token.
-func (s *ClientSettings) HasToken() bool {
-	return !s.IgnoresToken && (s.TokenFile != "" || os.Getenv(tokenVariable) != "")
+// hasToken reports whether the user has specified a token.
+func (s *ClientSettings) hasToken() bool {
+	return !s.IgnoresToken && (s.tokenFile != "" || os.Getenv(tokenVariable) != "")
 }
 
 // token returns the client's token, or "" if it has none.
 func (s *ClientSettings) token() (token string, err error) {
-	if !s.HasToken() {
+	if !s.hasToken() {
 		return s.operatorToken, nil
 	}
 
 	source := tokenVariable
-	if s.TokenFile != "" {
+	if s.tokenFile != "" {
 		source = "--token-file"
-		token, err = netquic.ReadToken(s.TokenFile)
+		token, err = netquic.ReadToken(s.tokenFile)
 	} else {
 		token = strings.TrimSpace(os.Getenv(tokenVariable))
 		err = netquic.CheckToken(token)

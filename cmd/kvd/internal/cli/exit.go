@@ -183,7 +183,7 @@ func (env *Env) accessHint(err error) string {
 			"user grant"
 	case !isUnauthenticated(err):
 		return ""
-	case env.Client.HasToken():
+	case env.Client.hasToken():
 		return "check the token in --token-file or " + tokenVariable + "; an administrator can " +
 			"issue a new one with kvd user rotate"
 	}
@@ -280,7 +280,7 @@ func unavailableHint(e *wire.UnavailableError) string {
 
 // certificateHint returns the hint for a node that rejects this client's certificate.
 func (env *Env) certificateHint() string {
-	if env.Client.Name == "" && env.Client.HasToken() {
+	if env.Client.Name == "" && env.Client.hasToken() {
 		return "the node accepts a token instead of a client certificate only after kvd auth " +
 			"enable; until then, pass --cert NAME"
 	}

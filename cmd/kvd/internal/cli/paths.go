@@ -53,7 +53,7 @@ func expandFlag(f *pflag.Flag) error {
 // ExpandSetting is ExpandHome for the value of the named flag.
 func ExpandSetting(name, value string) (string, error) {
 	path, err := ExpandHome(value)
-	if err != nil && NamesSecretFile(name) { // the error may quote the secret itself
+	if err != nil && namesSecretFile(name) { // the error may quote the secret itself
 		return "", errors.New("cannot expand ~; use the full path of the file")
 	}
 	return path, err
@@ -61,7 +61,7 @@ func ExpandSetting(name, value string) (string, error) {
 
 // ShownValue returns the value of the named flag without a secret that it has by mistake.
 func ShownValue(name, value string) string {
-	if value != "" && NamesSecretFile(name) {
+	if value != "" && namesSecretFile(name) {
 		return netquic.SecretFileName(value)
 	}
 	return display.HideSecrets(value)
@@ -101,12 +101,12 @@ func NamesFile(flag string) bool {
 	case "config", "jsonl", "known-nodes", "join", "cursor-file":
 		return true
 	}
-	return NamesSecretFile(flag)
+	return namesSecretFile(flag)
 }
 
-// NamesSecretFile reports whether a flag names a file with a token or a password. Users mistake
+// namesSecretFile reports whether a flag names a file with a token or a password. Users mistake
 // such a flag for one that takes the secret itself; see netquic.SecretFileName.
-func NamesSecretFile(flag string) bool {
+func namesSecretFile(flag string) bool {
 	switch flag {
 	case "http-token", "redis-password", "memcached-password", "token-file":
 		return true

@@ -22,7 +22,7 @@ func TestTokenSources(t *testing.T) {
 		{path + ".missing", "from-variable", "error"}, {"", "Bearer secret", "error"},
 	} {
 		t.Setenv(tokenVariable, c.variable)
-		got, err := (&ClientSettings{TokenFile: c.file}).token()
+		got, err := (&ClientSettings{tokenFile: c.file}).token()
 		if err != nil && exitCode(err) == exitUsage && !strings.Contains(err.Error(), "secret") {
 			got = "error"
 		}

@@ -41,7 +41,7 @@ func UnknownVariables(root *cobra.Command, variables map[string]string) (warning
 			continue
 		}
 		advice := `"kvd config" lists all settings`
-		if like := Closest(upper, known); editDistance(upper, like) <= 2 {
+		if like := closest(upper, known); editDistance(upper, like) <= 2 {
 			advice = fmt.Sprintf("did you mean %s?", like)
 		}
 		warnings = append(warnings,

@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// Hidden stands for a secret in output.
-const Hidden = "***"
+// hidden stands for a secret in output.
+const hidden = "***"
 
 // The forms in which a secret can be recognized. A word ends at white space or at a quote.
 var (
@@ -34,21 +34,21 @@ var (
 func secretsIn(s string) map[string]string {
 	shown := map[string]string{}
 	for _, secret := range token.FindAllString(s, -1) {
-		shown[secret] = "kvd_" + Hidden
+		shown[secret] = "kvd_" + hidden
 	}
 	for _, secret := range privateKey.FindAllString(s, -1) {
-		shown[secret] = Hidden
+		shown[secret] = hidden
 	}
 	for _, secret := range userInfo.FindAllString(s, -1) {
-		shown[strings.TrimPrefix(secret, "://")] = Hidden + "@"
+		shown[strings.TrimPrefix(secret, "://")] = hidden + "@"
 	}
 	if !strings.Contains(s, "://") && addressWithUser.MatchString(s) {
-		shown[s[:strings.LastIndex(s, "@")+1]] = Hidden + "@"
+		shown[s[:strings.LastIndex(s, "@")+1]] = hidden + "@"
 	}
 	for _, option := range secretOption.FindAllString(s, -1) {
 		name, _, _ := strings.Cut(option, "=")
 		if name[1:] != "token-file" && name[1:] != "sse-kms-key-id" { // these only locate a secret
-			shown[option] = name + "=" + Hidden
+			shown[option] = name + "=" + hidden
 		}
 	}
 	return shown

@@ -36,7 +36,7 @@ var statedLimits = map[string][]string{
 		"| Keys and values in the request | {size wire.MaxTxnBytes} |",
 		"| Values that are read | {size cas.maxReadBytes} |",
 		"only overwritten | {size cas.maxFetchedBytes} | {size standalone.maxFetchedBytes},",
-		"A batch has 1 to {count wire.MaxBatchWrites} writes and at most {size wire.MaxBatchBytes}.",
+		"A batch has 1 to {count wire.MaxBatchWrites} writes and at most {size wire.maxBatchBytes}.",
 		"| Values that a transaction reads | {size client.maxRecordedBytes}.",
 
 		"| Buckets with a feed | {count ring.maxFeeds}, with names of at most {size ring.maxSettingBucketBytes} |",

@@ -109,7 +109,7 @@ func (r *Recorder) Serve(dst []byte, op *wire.Op, round uint64, now time.Duratio
 	// The user's permission has been checked for the prefix of this request.
 	isRequested := func(c *capture) bool { return c.id == id && bytes.Equal(c.prefix, op.Lower) }
 	response := Response{Result: Lost}
-	if i := slices.IndexFunc(r.captures[part], isRequested); i >= 0 && id.Round == round {
+	if i := slices.IndexFunc(r.captures[part], isRequested); i >= 0 && id.round == round {
 		response = r.captures[part][i].response()
 	}
 	r.remove(part, isRequested)

@@ -8,12 +8,12 @@ import (
 	"kvd/replication/wire"
 )
 
-// ID identifies a capture within its partition: Round is the leader's Paxos round, and Number
+// ID identifies a capture within its partition: round is the leader's Paxos round, and number
 // counts the captures of the node. A request with the zero ID begins a capture.
-type ID struct{ Round, Number uint64 }
+type ID struct{ round, number uint64 }
 
 func (id ID) appendTo(b []byte) []byte {
-	return binary.AppendUvarint(binary.AppendUvarint(b, id.Round), id.Number)
+	return binary.AppendUvarint(binary.AppendUvarint(b, id.round), id.number)
 }
 
 // Request returns the request that begins or ends a capture of the keys that have a prefix and a

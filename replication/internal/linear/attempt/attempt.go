@@ -90,7 +90,7 @@ func Decode(b []byte) (Attempt, error) {
 
 	isHeadValid := d.Reason == "" && marker == wire.AttemptMarker && a.ID != 0 &&
 		flags&^flagsKnown == 0
-	_, areWritesValid := CountWrites(a.Invocations) // they are encoded like the writes of a note
+	_, areWritesValid := countWrites(a.Invocations) // they are encoded like the writes of a note
 	if !isHeadValid || !areWritesValid || len(a.Invocations) > maxInvocationsBytes {
 		return Attempt{}, &wire.MessageError{Reason: "malformed attempt"}
 	}

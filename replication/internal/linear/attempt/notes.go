@@ -68,8 +68,8 @@ func AppendWrite(dst []byte, id uint64, response []byte) []byte {
 	return fields.AppendField(binary.LittleEndian.AppendUint64(dst, id), response)
 }
 
-// CountWrites counts the results of AppendWrite in b.
-func CountWrites(b []byte) (n int, ok bool) {
+// countWrites counts the results of AppendWrite in b.
+func countWrites(b []byte) (n int, ok bool) {
 	d := fields.Decoder{Rest: b}
 	for ; len(d.Rest) > 0 && d.Reason == ""; n++ {
 		d.Fixed64()

@@ -13,9 +13,9 @@ func TestForwardJumpIsAcceptedAfterTheHold(t *testing.T) {
 		{20 * time.Minute, -time.Second, -time.Second},
 		{time.Hour, 0, 0}, // a small step starts no hold
 		{2 * time.Hour, 99 * time.Hour, 0},
-		{ClockHold, 99 * time.Hour, 0},
-		{ClockHold + 2*time.Hour, 99 * time.Hour, 99 * time.Hour},
-		{ClockHold + 3*time.Hour, -time.Hour, -time.Hour},
+		{clockHold, 99 * time.Hour, 0},
+		{clockHold + 2*time.Hour, 99 * time.Hour, 99 * time.Hour},
+		{clockHold + 3*time.Hour, -time.Hour, -time.Hour},
 	} {
 		k.Observe(Instant{Since: step.since, WallMillis: start + (step.since + step.offset).Milliseconds()})
 		got := time.Duration(k.LocalPassed(step.since, true)-start)*time.Millisecond - step.since

@@ -7,7 +7,7 @@ import (
 
 func TestLateWriteIsNotRepeatedAfterAPause(t *testing.T) {
 	const ms = time.Millisecond
-	transit := Transit{Sent: time.Minute, End: time.Minute + baseMargin, peerClock: time.Hour}
+	transit := Transit{Sent: time.Minute, end: time.Minute + baseMargin, peerClock: time.Hour}
 	for _, c := range []struct {
 		name        string
 		there, back time.Duration

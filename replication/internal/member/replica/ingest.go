@@ -104,7 +104,7 @@ func (r *Replica) ingestPages(w *Work, pages []*Work) error {
 		return nil
 	}
 	// The change feed learns of streamed data from a marker in the journal, which must be written
-	// before that data; see Journal.Mark.
+	// before that data; see Journal.mark.
 	if err := wr.objects.markStreamed(w.WallMillis, pages...); err != nil {
 		return err
 	}

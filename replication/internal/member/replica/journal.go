@@ -217,9 +217,9 @@ func (j *Journal) setRecorded(buckets map[string]uint64) {
 // IsOn reports whether the journal records any bucket.
 func (j *Journal) IsOn() bool { return j.buckets.Load() != nil }
 
-// IsRecording is IsOn for a write that is about to change objects. If it returns false, it notes
+// isRecording is IsOn for a write that is about to change objects. If it returns false, it notes
 // that the journal has omitted a change.
-func (j *Journal) IsRecording() bool {
+func (j *Journal) isRecording() bool {
 	if j.IsOn() {
 		return true
 	}
@@ -284,14 +284,14 @@ func (j *Journal) Finish(s Staged, isVisible bool) {
 	j.finished.Broadcast()
 }
 
-// Mark writes entries in a batch of their own. A caller writes a marker before it stores the data
+// mark writes entries in a batch of their own. A caller writes a marker before it stores the data
 // that the marker describes. A crash keeps a prefix of the batches, so it cannot keep that data and
 // lose the marker.
-func (j *Journal) Mark(entries ...feed.Entry) error {
+func (j *Journal) mark(entries ...feed.Entry) error {
 	// Configure starts recording under mu, and reads hasOmitted afterwards. With the lock, either
 	// the entries are recorded, or Configure sees that they were omitted.
 	j.mu.Lock()
-	isRecording := len(entries) > 0 && j.IsRecording()
+	isRecording := len(entries) > 0 && j.isRecording()
 	j.mu.Unlock()
 	if !isRecording {
 		return nil
@@ -343,7 +343,7 @@ func (j *Journal) Configure(c JournalConfig) error {
 	j.mu.Unlock()
 
 	j.barrier() // writes in progress may have decided not to record a new bucket
-	if err := j.Mark(c.Markers...); err != nil {
+	if err := j.mark(c.Markers...); err != nil {
 		return err
 	}
 

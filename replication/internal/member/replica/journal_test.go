@@ -200,7 +200,7 @@ func TestJournalWakesOnlyWatchersOfTheKey(t *testing.T) {
 	if woken != " b/ b/ab" {
 		t.Errorf("woken: %s", woken)
 	}
-	j.check(j.Mark(feed.NewMarker(1, feed.Source{Node: 1}, feed.Set{})))
+	j.check(j.mark(feed.NewMarker(1, feed.Source{Node: 1}, feed.Set{})))
 	if len(woken) != len(" b/ b/ab b/abc b/x") {
 		t.Errorf("woken after a marker: %s", woken)
 	}

@@ -234,7 +234,7 @@ func (j *Journal) recordDue(now int64, read func(key []byte) version.Object) err
 			entries = append(entries, feed.NewChange(now, key, nil, nil)) // names only the key
 		}
 	}
-	if err := j.Mark(entries...); err != nil {
+	if err := j.mark(entries...); err != nil {
 		return err
 	}
 	p.due = p.due[n:]

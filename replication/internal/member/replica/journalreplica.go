@@ -44,14 +44,14 @@ func (st *objectStore) markStreamed(wallMillis int64, all ...*Work) error {
 			markers = append(markers, feed.NewMarker(wallMillis, w.stream.Source, parts))
 		}
 	}
-	return st.journal.Mark(markers...)
+	return st.journal.mark(markers...)
 }
 
 // applyChanges applies b, which holds the changes of w, together with their journal entries. The
 // caller holds the partition's lock.
 func (st *objectStore) applyChanges(w *Work, b *lsm.Batch, changes []change) error {
 	// A fallback replica passes its writes on to the owners, which record them.
-	if len(changes) == 0 || !st.journal.IsRecording() || !st.retains(w.Part) {
+	if len(changes) == 0 || !st.journal.isRecording() || !st.retains(w.Part) {
 		return st.applyFor(w, b)
 	}
 
@@ -113,7 +113,7 @@ func (st *objectStore) entryOf(wallMillis int64, key []byte, old version.Clock,
 // name no dots, so any read of the key satisfies a watcher. The caller holds the partition's lock.
 func (st *objectStore) applyTouched(b *lsm.Batch, wallMillis int64, keys []Entry) error {
 	var entries []feed.Entry
-	for i := 0; i < len(keys) && st.journal.IsRecording(); i++ {
+	for i := 0; i < len(keys) && st.journal.isRecording(); i++ {
 		if st.journal.Covers(keys[i].Key) {
 			entries = append(entries, feed.NewChange(wallMillis, keys[i].Key, nil, nil))
 		}

@@ -86,7 +86,7 @@ func (s *Span) read(store Store) (firstErr error) {
 			break
 		}
 
-		encoded := p.Encode()
+		encoded := p.encode()
 		if s.Bytes+len(encoded) > s.MaxBytes {
 			break
 		}
@@ -140,10 +140,10 @@ func countLive(entries []Entry) (n int) {
 	return n
 }
 
-// Encode returns the encoding of p, which is never empty:
+// encode returns the encoding of p, which is never empty:
 //
 //	more u8 | commit position uvarint | commit value | ( key | object )*
-func (p *SpanPage) Encode() []byte {
+func (p *SpanPage) encode() []byte {
 	size := 8 + len(p.Commit.Value) // an estimate
 	for i := range p.Entries {
 		size += 4 + len(p.Entries[i].Key) + len(p.Entries[i].Object)

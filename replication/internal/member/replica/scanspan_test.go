@@ -11,12 +11,12 @@ import (
 func FuzzDecodeSpan(f *testing.F) {
 	page := SpanPage{Commit: cas.Record{At: 300, Value: []byte("commit")}, More: true,
 		Entries: []Entry{{Key: []byte("k"), Object: []byte("object")}}}
-	f.Add(page.Encode())
-	f.Add(EncodeSpanItems([]SpanItem{{0, 1, nil}, {ring.Partitions - 1, 300, page.Encode()}}))
+	f.Add(page.encode())
+	f.Add(EncodeSpanItems([]SpanItem{{0, 1, nil}, {ring.Partitions - 1, 300, page.encode()}}))
 	f.Add(EncodeSpanItems([]SpanItem{{ring.Partitions, 1, nil}}))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		if p, ok := DecodeSpanPage(data); ok {
-			if again, ok := DecodeSpanPage(p.Encode()); !ok || !reflect.DeepEqual(p, again) {
+			if again, ok := DecodeSpanPage(p.encode()); !ok || !reflect.DeepEqual(p, again) {
 				t.Errorf("%v becomes %v", p, again)
 			}
 		}

@@ -12,8 +12,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// Protocol is the name of the native protocol in the audit log and in the counts of failed logins.
-const Protocol = "native"
+// nativeProtocol is the name of the native protocol in the audit log and in the counts of failed
+// logins.
+const nativeProtocol = "native"
 
 // Gate is the netquic.Authenticator of one node. It is immutable.
 type Gate struct {
@@ -52,7 +53,7 @@ func (g *Gate) Login(from netquic.Credentials) (netquic.Handler, error) {
 		who = access.Credentials{Operator: true}
 	}
 
-	session, err := g.Guard.Login(Protocol, from.Addr, who)
+	session, err := g.Guard.Login(nativeProtocol, from.Addr, who)
 	// ErrStale means that this node lacks the current users, so the token may well be valid.
 	refusal, isRefused := errors.AsType[*access.LoginError](err)
 	if isRefused && who.Token != "" && !errors.Is(err, access.ErrStale) {
@@ -179,7 +180,7 @@ func refuse(dst []byte, err error) []byte { return wire.AppendOpError(dst, err) 
 
 // deny counts and refuses a request that has failed its check.
 func (c *conn) deny(dst []byte, err error) []byte {
-	c.guard.CountDenied(Protocol, err)
+	c.guard.CountDenied(nativeProtocol, err)
 	return refuse(dst, err)
 }
 

@@ -155,7 +155,7 @@ func TestLogin(t *testing.T) {
 	if _, err := send(eve, get("app/k")); !errors.Is(err, wire.ErrUnauthenticated) {
 		t.Errorf("certificate without a user: %v", err)
 	}
-	if n := f.Guard.FailedLogins()[Protocol]; n != uint64(len(invalid)+1) || f.node.calls > 0 {
+	if n := f.Guard.FailedLogins()[nativeProtocol]; n != uint64(len(invalid)+1) || f.node.calls > 0 {
 		t.Errorf("%d failed logins, %d calls", n, f.node.calls)
 	}
 	app := f.login(t, netquic.Credentials{Role: netquic.RoleClient, Name: "app"})
