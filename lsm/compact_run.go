@@ -135,11 +135,11 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	}
 	for i, level := range []int{job.Level, job.Target} {
 		for _, meta := range job.Inputs[i] {
-			e.Removed = append(e.Removed, RemovedTable{Level: level, Num: meta.Num})
+			e.Removed = append(e.Removed, manifest.RemovedTable{Level: level, Num: meta.Num})
 		}
 	}
 	for _, meta := range moved {
-		e.Removed = append(e.Removed, RemovedTable{Level: job.Level, Num: meta.Num})
+		e.Removed = append(e.Removed, manifest.RemovedTable{Level: job.Level, Num: meta.Num})
 		e.Added = append(e.Added, LevelTable{Level: job.Target, Meta: meta})
 	}
 	if err := cp.installOutputs(e, env.Throttle); err != nil {

@@ -28,9 +28,6 @@ func Localize(fsys vfs.FS, dir string) (remote []Elsewhere, err error) {
 // LevelTable is an SSTable (Meta) and its Level in the LSM tree, or [ValueLevel].
 type LevelTable = manifest.LevelTable
 
-// RemovedTable identifies an SSTable that an edit removes from the tree, by Level and Num.
-type RemovedTable = manifest.RemovedTable
-
 // Layout describes a data directory according to its current manifest.
 // Its methods are Find, Table, TableName and InspectTable. For these, and for the fields of all
 // report types, see "go doc -all kvd/lsm/internal/repair".

@@ -349,7 +349,7 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 	meta.Object = sstable.ObjectID{}
 	return rs.db.install(&manifest.Edit{
 		Added:   []LevelTable{{Level: level, Meta: &meta}},
-		Removed: []RemovedTable{{Level: level, Num: meta.Num}},
+		Removed: []manifest.RemovedTable{{Level: level, Num: meta.Num}},
 	}, nil)
 }
 

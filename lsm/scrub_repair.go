@@ -191,7 +191,7 @@ func (db *DB) copyTable(t *table, level int) error {
 
 	return db.install(&manifest.Edit{
 		Added:   []LevelTable{{Level: level, Meta: &meta}},
-		Removed: []RemovedTable{{Level: level, Num: t.meta.Num}},
+		Removed: []manifest.RemovedTable{{Level: level, Num: t.meta.Num}},
 	}, nil)
 }
 

@@ -95,7 +95,7 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 	err = tm.db.install(&manifest.Edit{
 		DeletedObjects: []uint64{meta.Object.Number},
 		Added:          []LevelTable{{Level: level, Meta: &meta}},
-		Removed:        []RemovedTable{{Level: level, Num: meta.Num}},
+		Removed:        []manifest.RemovedTable{{Level: level, Num: meta.Num}},
 	}, nil)
 	if err != nil {
 		tm.removeStubs(meta.Num)

@@ -10,7 +10,7 @@ import (
 	"kvd/sstable"
 )
 
-// TryGetAtMost answers from memory, also for absent keys, and reports that it is not done if it would
+// TryGetAtMost reads from memory, also for absent keys, and reports that it is not done if it would
 // have to read a file.
 func TestTryGetReadsNoFile(t *testing.T) {
 	var reads atomic.Int64

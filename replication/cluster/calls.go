@@ -14,9 +14,9 @@ import (
 )
 
 // clientCalls passes the requests of clients to the core, and their responses back. The core knows
-// a request only by a token, for which the table keeps the caller's callback. Whoever removes the
-// call from the table responds to it, so each request has exactly one response: from the core, by
-// its deadline, or from failPending when the node stops.
+// a request only by a token, for which the table keeps the caller's callback. The goroutine that
+// removes the call from the table responds to it, so each request has exactly one response: from
+// the core, by its deadline, or from failPending when the node stops.
 type clientCalls struct {
 	loop        *eventLoop
 	clock       *clock

@@ -235,12 +235,9 @@ func (c *Cluster) expiryTime(now time.Time) int64 {
 	return c.core.Env.ExpiryTimeAt(c.clock.instantAt(now))
 }
 
-// Drain makes the node reject new client requests. Requests in flight and requests from peers are
-// still served.
-func (c *Cluster) Drain() { c.node.Drain() }
-
 // HandOver asks the peers to stop choosing this node, and waits until the requests that they have
-// forwarded are done, for at most a second. Call it after Drain, and before the transport closes.
+// forwarded are done, for at most a second. Call it after [node.Node.Drain], and before the
+// transport closes.
 func (c *Cluster) HandOver(ctx context.Context) {
 	done := make(chan struct{})
 	c.loop.runInControl(func() { c.core.Env.HandOver(func() { close(done) }) })

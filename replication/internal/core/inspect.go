@@ -5,7 +5,6 @@ import (
 
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/ring"
 )
 
 // The simulator and its tests use the functions of this file. They take no lock.
@@ -18,9 +17,6 @@ func (c *Core) AddTasks(tasks []env.Task) { c.batch.AddTasks(tasks) }
 
 // Quorum returns the quorum mode of a shard.
 func (s *Shard) Quorum() env.Mode { return s.lastMode() }
-
-// Handle passes a message to its handler without validating it.
-func (s *Shard) Handle(from ring.NodeID, m *env.Message) { s.router.messages[m.Kind](from, m) }
 
 // Len returns the number of queued inputs of a shard.
 func (b *Batch) Len(shard uint8) int { return len(b.inputs[shard]) }

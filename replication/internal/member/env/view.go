@@ -32,7 +32,7 @@ type View struct {
 	compared int64                 // see Clocks.compared
 }
 
-// viewKey is the part of a View that can be compared. turn is the version of the topology register,
+// viewKey is the part of a View that can be compared. version is that of the topology register,
 // which changes whenever known and encoded do.
 type viewKey struct {
 	version    uint64
