@@ -115,7 +115,8 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 	seed := new(maphash.Hash).Sum64()
 	c := &Cluster{options: o, id: topology.Birth, replica: r, clock: clock{born: time.Now()}}
 	c.core = core.New(env.Config{Self: o.Self, Placement: place, Cluster: c.id,
-		Known: known, Topology: topology, Disk: disk, DataBytes: c.dataBytes,
+		Known: known, Topology: topology, Disk: disk,
+		DataBytes:   func() int64 { return dataBytes(db) },
 		Incarnation: start.Incarnation, Fresh: start.Fresh, Empty: start.Empty,
 		Behind: start.CatchingUp, Rand: rand.New(rand.NewPCG(seed, seed>>32)),
 		Policy: o.Policy, MemoryBytes: o.Node.Memory.Limit(), HoldsLevel: o.Node.HoldsLevel,
@@ -217,8 +218,8 @@ func (c *Cluster) tick() {
 }
 
 // dataBytes estimates the size of the database.
-func (c *Cluster) dataBytes() int64 {
-	m := c.node.DB().Metrics()
+func dataBytes(db *lsm.DB) int64 {
+	m := db.Metrics()
 	n := m.MemtableBytes + int64(m.ValueFiles.Bytes)
 	for _, level := range m.Levels {
 		n += int64(level.Bytes)

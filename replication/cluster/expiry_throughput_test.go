@@ -112,7 +112,7 @@ func TestExpiryKeepsUpWithManyValues(t *testing.T) {
 		}
 	}
 	during := requests(all(func(c *stats.Counts) uint64 { return c.Expired }))
-	emptied, bytes := time.Since(began), l.nodes[0].dataBytes()
+	emptied, bytes := time.Since(began), dataBytes(l.nodes[0].node.DB())
 	l.expire(time.Millisecond, time.Second)
 	requests(all(func(c *stats.Counts) uint64 { return c.Collected }))
 	// An anti-entropy round in progress may have restored a tombstone, which is purged a little
@@ -126,5 +126,5 @@ func TestExpiryKeepsUpWithManyValues(t *testing.T) {
 	}
 	t.Logf("%d values were purged in %v, and their tombstones in %v; put p99 was %v before and %v "+
 		"meanwhile; the database had %d MB, and then %d", keys, emptied.Round(time.Millisecond),
-		time.Since(began).Round(time.Millisecond), before, during, bytes>>20, l.nodes[0].dataBytes()>>20)
+		time.Since(began).Round(time.Millisecond), before, during, bytes>>20, dataBytes(l.nodes[0].node.DB())>>20)
 }

@@ -14,7 +14,7 @@ import (
 // purging continues on a full disk.
 //
 // In place of an entry that does not fit, the batch writes the partition's overflow marker, which
-// is an entry with an empty key. TombstoneCount finds the markers. When purges have made room, a
+// is an entry with an empty key. CountTombstones finds the markers. When purges have freed space,
 // ReindexTombstones adds the missing entries and deletes the marker. Versions without this limit
 // delete a marker like any entry that has no tombstone.
 
