@@ -1,12 +1,15 @@
 package release
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"regexp"
 	"runtime/debug"
 	"strings"
 	"testing"
+
+	"kvd/replication/ring"
 )
 
 const root = "../../../"
@@ -59,6 +62,14 @@ func TestFilesAgreeWithTheNumber(t *testing.T) {
 				t.Errorf("%s has version %s, want %s", c.file, m[1], Number)
 			}
 		}
+	}
+}
+
+func TestManualHasTheHighestFeatureLevel(t *testing.T) {
+	text, err := os.ReadFile(root + "docs/upgrades.md")
+	row := regexp.MustCompile(fmt.Sprintf(`(?m)^\| %s \|[^|]*\| %d \|`, regexp.QuoteMeta(Number), ring.Features))
+	if err != nil || !row.Match(text) {
+		t.Errorf("docs/upgrades.md has no row that matches %s: %v", row, err)
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/cmd/kvd/internal/kvdtest"
 	"kvd/cmd/kvprove/testform"
@@ -38,6 +39,54 @@ func TestUpgradeIsAdvisedBeforeAnExport(t *testing.T) {
 	}
 	if _, err := os.Stat(file); err == nil {
 		t.Error("the refused export has left a file")
+	}
+}
+
+// The steps of "Downgrading" in docs/upgrades.md, after the feature level has risen.
+func TestUpgradeIsUndoneFromTheEarlierBackup(t *testing.T) {
+	systemTest(t)
+	old := releasedBinary(t)
+	t.Parallel()
+	dir := t.TempDir()
+	data, restored := filepath.Join(dir, "data"), filepath.Join(dir, "restored")
+	location := filepath.Join(dir, "backups")
+	runOld := func(args ...string) (string, error) {
+		out, err := exec.Command(old, args...).CombinedOutput()
+		return string(out), err
+	}
+
+	n, err := kvdtest.StartNodeOf(old, []string{"serve", "-o", "json", "--data", data, "--listen", "127.0.0.1:0",
+		"--admin", "off", "--http", "off"}, filepath.Join(dir, "log"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	pin, err := netquic.ReadPin(filepath.Join(data, "tls", netquic.CertFile))
+	if err != nil {
+		t.Fatal(err)
+	}
+	kvd(t, "put", "k", "before", "--addr", n.Ready.Listen, "--pin", pin.String())
+	end(t, n)
+	if out, err := runOld("backup", location, "--data", data); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	time.Sleep(time.Second) // backups are selected by the second
+	at := time.Now().UTC().Format(time.RFC3339)
+	time.Sleep(time.Second)
+
+	t.Run("the upgraded node runs", func(t *testing.T) {
+		_, client := startStandalone(t, dir, "data")
+		kvd(t, append([]string{"put", "k", "after"}, client...)...)
+	})
+	kvd(t, "backup", location, "--data", data)
+	out, err := runOld("export", "--jsonl", "-", "--data", data)
+	if err == nil || !strings.Contains(out, "belongs to another program") {
+		t.Errorf("the old version on the upgraded directory: %v: %s", err, out)
+	}
+
+	kvd(t, "restore", location, "--at", at, "--data", restored)
+	out, err = runOld("export", "--jsonl", "-", "--data", restored)
+	if err != nil || !strings.Contains(out, `"before"`) {
+		t.Errorf("the old version on the restored directory: %v: %s", err, out)
 	}
 }
 
