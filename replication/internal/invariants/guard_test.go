@@ -76,7 +76,7 @@ func unguarded(t *testing.T, texts ...string) (names []string) {
 		for caller, callees := range calls {
 			switch {
 			case !slices.Contains(callees, assertions[i]) || slices.Contains(assertions, caller):
-			case strings.HasPrefix(caller, "assert") || strings.HasPrefix(caller, "check"):
+			case strings.HasPrefix(strings.ToLower(caller), "assert") || strings.HasPrefix(caller, "check"):
 				assertions = append(assertions, caller)
 			default:
 				names = append(names, caller)

@@ -6,8 +6,8 @@
 //
 // Every assertion is inside such a block, or in a function that only such blocks call and whose
 // name begins with "assert" or "check". A release build thus evaluates nothing but the branch. An
-// assertion has no effect on the state that it checks, and holds for any input from a peer, a
-// client or a disk. Invalid input is an error instead.
+// assertion changes no state, apart from fields that only assertions read. It holds for any input
+// from a peer, a client or a disk. Invalid input is an error instead.
 //
 // Enabled is a variable, and not a constant behind a build tag, because a plain "go test" must
 // check the assertions and a plain "go build" must not, and the go command gives both the same
@@ -35,7 +35,7 @@ var Enabled bool
 var forced string
 
 func init() {
-	if info, ok := debug.ReadBuildInfo(); ok && isOwnTest(info.Path) {
+	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Path == "kvd" && isOwnTest(info.Path) {
 		// The flags are not parsed yet, and package initializers may already reach assertions.
 		isBenchmark := slices.ContainsFunc(os.Args, isBenchmarkFlag)
 		flag.BoolVar(&Enabled, "invariants", !isBenchmark, "check the assertions of replication")

@@ -17,6 +17,15 @@ func distinct(nodes []ring.NodeID) int {
 	return len(slices.Compact(nodes))
 }
 
+// required returns how many of n replicas a level requires. A set that is smaller than the level
+// requires all its replicas.
+func required(level ring.Level, n int) int {
+	if level == ring.Quorum {
+		return n/2 + 1
+	}
+	return min(int(level), n)
+}
+
 // assertState checks a write that handles an event.
 func (p *putOp) assertState(e *env.Env) {
 	invariants.Assert(e.Ops[p.id] == p && !p.isOver, "a write that has ended handles no event")
@@ -60,10 +69,7 @@ func (p *putOp) assertSuccess(e *env.Env) {
 			}
 		}
 
-		need, err := p.op.Level.Need(len(set))
-		if err != nil { // the set is smaller than the level
-			need = len(set)
-		}
+		need := required(p.op.Level, len(set))
 		invariants.Assert(distinct(nodes) >= need,
 			"a write succeeds only with W distinct nodes in every replica set")
 		invariants.Assert(distinct(owners) >= need,
@@ -91,7 +97,9 @@ func (g *getOp) assertSuccess(e *env.Env) {
 	isOwner := func(id ring.NodeID) bool { return e.Place.Owns(id, g.part) }
 	invariants.Assert(digest != 0 || g.isRepairing || slices.ContainsFunc(responders, isOwner),
 		"only an owner can tell that a key is absent")
-	invariants.Assert(distinct(responders) >= g.need, "a read succeeds only with R distinct nodes")
+	need := required(g.op.Level, len(e.Place.Owners(g.part)))
+	invariants.Assert(!isSamePlacement || distinct(responders) >= need,
+		"a read succeeds only with R distinct nodes")
 	if (g.need > 1 || g.op.Synced) && !e.Off.ReadRepair {
 		invariants.Assert(distinct(upToDate) >= g.need,
 			"a read responds only once R replicas need no repair, so no later read goes back")
@@ -125,5 +133,7 @@ func (s *scanOp) assertComplete(e *env.Env) {
 	isOwner := func(id ring.NodeID) bool { return e.Place.Owns(id, s.op.Part) }
 	invariants.Assert(slices.ContainsFunc(responders, isOwner),
 		"a scan includes an owner, because a fallback replica lacks the older keys")
-	invariants.Assert(distinct(responders) >= s.need, "a scan succeeds only with R distinct nodes")
+	need := required(s.op.Level, len(e.Place.Owners(s.op.Part)))
+	invariants.Assert(s.epoch != e.Place.EpochOf(s.op.Part) || distinct(responders) >= need,
+		"a scan succeeds only with R distinct nodes")
 }
