@@ -9,9 +9,8 @@ import (
 )
 
 // copiesMessage handles a MsgCopies, which repairs this node with Paxos records that it has missed.
-// They come from hinted handoff, or from the anti-entropy of a peer that cannot send them in a
-// stream (see env.SelectiveStreams). Such copies do not count as votes, so their acknowledgment
-// does not wait for a sync.
+// They come from hinted handoff, or from the anti-entropy of version 1.2. Such copies do not count
+// as votes, so their acknowledgment does not wait for a sync.
 //
 // The field Digest carries the sender's purge generation. The store rejects records from before its
 // last purge of tombstones, because they could resurrect a deleted key.

@@ -31,7 +31,4 @@
 // partition unless they are a majority of its owners. Such a member cannot join the set later
 // ([ErrTooLate]), so the backup is incomplete. Each part of a backup records the ID of its set, so
 // that parts of different sets never count as one complete backup.
-//
-// A cluster that has not used transactions needs no pause. Its members take their checkpoints
-// independently, and then confirm with [Service.MayHaveTransactions] that this was safe.
 package checkpoint

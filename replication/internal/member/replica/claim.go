@@ -93,10 +93,10 @@ func ClaimPlacement(s Store, p *ring.Placement) error {
 // noPlacement is a digest that matches no member list.
 var noPlacement = make([]byte, 8)
 
-// InvalidatePlacement replaces the digest under PlacementKey with one that never matches. Older
-// releases, which support only fixed member lists, then reject the store. That is needed once the
-// members have changed, because those releases would assume the original owners of each partition.
-// The call is idempotent.
+// InvalidatePlacement replaces the digest under PlacementKey with one that never matches. That
+// is needed once the members have changed. A store that then loses its topology, as in a salvage,
+// would otherwise start from the original member list, and assume the original owners of each
+// partition. The call is idempotent.
 func InvalidatePlacement(s Store, p *ring.Placement) error {
 	have, err := s.Get(nil, PlacementKey)
 	if err != nil && !errors.Is(err, lsm.ErrNotFound) {
