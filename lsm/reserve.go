@@ -30,7 +30,7 @@ import (
 type Reserve struct{ db *DB }
 
 // Reserve returns the database's reserved space, which is empty until [Reserve.Allocate] is called.
-func (h Hooks) Reserve() Reserve { return Reserve{h.db} }
+func (h Hooks) Reserve() Reserve { return Reserve(h) }
 
 const (
 	reserveHeadBytes = 8 + 8 + 4
