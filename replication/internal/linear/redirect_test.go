@@ -8,6 +8,7 @@ import (
 	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -70,5 +71,45 @@ func TestDeposedLeaderDoesNotReportUnknownOutcome(t *testing.T) {
 	write(first)
 	if first.Replica.PromisedRound(part) != round {
 		t.Error("the nodes keep deposing each other")
+	}
+}
+
+// The entry node cannot reach the leader. The owner that it nominates is not ready, and so keeps
+// redirecting it to that leader.
+func TestOwnerThatCannotTakeOverIsPassedOver(t *testing.T) {
+	const key = "atomic/k"
+	for _, entryIsOwner := range []bool{true, false} {
+		s := sim.AtomicCluster(t, 4, 3)
+		owners, others := s.Owners(key)
+		leader, unready, entry := owners[0], owners[1], owners[2]
+		if !entryIsOwner {
+			entry = others[0]
+		}
+		for _, n := range s.Nodes {
+			if _, err := s.CallRaw(n, incrementOp(key)); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		unready.BeforeWork = func(w *replica.Work) time.Duration {
+			if w.Job == replica.JobConfirmIncarnation {
+				return time.Minute
+			}
+			return 0
+		}
+		unready.Do(func(c *sim.Core) { c.Env.Ready = false })
+		s.Net.Cut(entry.Name, leader.Name)
+		s.Net.Cut(leader.Name, entry.Name)
+		entry.LinkBreaks(leader)
+		leader.LinkBreaks(entry)
+		s.RunFor(time.Second)
+
+		began := s.Net.Now()
+		if _, err := s.CallRaw(entry, incrementOp(key)); err != nil || s.Net.Now()-began > time.Second {
+			t.Errorf("the entry node is an owner: %t: %v after %v", entryIsOwner, err, s.Net.Now()-began)
+		}
+		if unready.Core.Env.Ready {
+			t.Fatal("the nominated owner has become ready")
+		}
 	}
 }
