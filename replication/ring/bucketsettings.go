@@ -6,8 +6,8 @@ import (
 )
 
 // Some [Settings] belong to one bucket. The name of such a setting is a prefix for its kind,
-// followed by the name of the bucket, as in "feed.orders". The kinds are change feeds (feeds.go)
-// and caches (caches.go).
+// followed by the name of the bucket, as in "feed.orders". The kinds are change feeds (feeds.go),
+// caches (caches.go) and sloppy quorums (sloppy.go).
 
 const maxSettingBucketBytes = 256
 
