@@ -17,7 +17,7 @@ func TestDeleteOfARange(t *testing.T) {
 		n.must("put "+key+" v", "")
 	}
 	for _, line := range []string{"del", "del --prefix a/", "del a/1 --dry-run", "del a/1 --prefix b/ --yes",
-		"del --all --to b --yes", "del --all=false --yes", "del --prefix a/ --to= --yes",
+		"del --all --prefix a/ --yes", "del --all=false --yes", "del --prefix a/ --to= --yes",
 		"del --prefix a/ --if-value v --yes"} {
 		if code, _, stderr := n.run(line, ""); code != 2 {
 			t.Errorf("kvd %s: exit code %d: %s", line, code, stderr)
@@ -33,6 +33,22 @@ func TestDeleteOfARange(t *testing.T) {
 		if got := strings.TrimSpace(n.must(step[0], "")); got != step[1] {
 			t.Errorf("kvd %s: %q, want %q", step[0], got, step[1])
 		}
+	}
+}
+
+func TestDelWithOneBoundSparesOtherBuckets(t *testing.T) {
+	n := startTestNode(t)
+	for _, key := range []string{"cart/7", "logs/2030", "logs/2031", "user/1"} {
+		n.must("put "+key+" v", "")
+	}
+	for _, line := range []string{"del --to logs/2031 --yes", "del --from logs/2031 --yes"} {
+		if code, _, stderr := n.run(line, ""); code != 2 || !strings.Contains(stderr, "other buckets") {
+			t.Errorf("kvd %s: exit code %d: %s", line, code, stderr)
+		}
+	}
+	n.must("del --all --from logs/2031 --yes", "")
+	if got := n.must("scan --keys-only", ""); got != "cart/7\nlogs/2030\n" {
+		t.Errorf("the remaining keys are %q", got)
 	}
 }
 
@@ -103,7 +119,7 @@ func TestRangeDeleteNamesItsBuckets(t *testing.T) {
 	n := startTestNode(t)
 	expect := func(want string) {
 		t.Helper()
-		if _, _, stderr := n.run("del --from logs/", ""); !strings.Contains(stderr, want) {
+		if _, _, stderr := n.run("del --all --from logs/", ""); !strings.Contains(stderr, want) {
 			t.Errorf("the confirmation lacks %q: %s", want, stderr)
 		}
 	}

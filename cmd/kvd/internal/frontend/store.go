@@ -130,6 +130,10 @@ func (c *clusterStore) PutAll(ctx context.Context, pairs []client.Pair, o client
 // is no such key.
 func PrefixEnd(prefix []byte) []byte { return kv.AppendPrefixEnd(nil, prefix) }
 
+// HasOpenEnd reports whether the arguments of Bounds limit the range on only one side. Such a range
+// looks like a part of one bucket, but includes every bucket that sorts beyond the bound.
+func HasOpenEnd(prefix, from, to string) bool { return prefix == "" && (from == "") != (to == "") }
+
 // Bounds returns the range of the keys in [from, to) that have the prefix. An empty from or to
 // is open, and upper is nil if the range has no end.
 func Bounds(prefix, from, to string) (lower, upper []byte) {

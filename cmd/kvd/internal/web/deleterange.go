@@ -26,7 +26,10 @@ type rangeSelected struct {
 
 // deleteRange deletes the keys that the query selects, or only counts them in a dry run.
 func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
-	ignoreIdempotencyKey(w, r, "the request is not a single write or a transaction")
+	if err := refuseIdempotencyKey(r); err != nil {
+		return err
+	}
+
 	q, err := h.parameters(r)
 	if err != nil {
 		return err
@@ -57,6 +60,15 @@ func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 	isDryRun, err := switchOf(q, "dry_run")
 	if err != nil {
 		return err
+	}
+
+	isAll, err := switchOf(q, "all")
+	if err != nil {
+		return err
+	}
+	if frontend.HasOpenEnd(q.Get("prefix"), q.Get("from"), q.Get("to")) && !isAll && !isDryRun {
+		return badRequest("a single bound also selects the keys of other buckets; nothing was " +
+			"deleted: add prefix or the other bound, or add all to delete from every bucket")
 	}
 
 	o, err := h.writeOptions(r)

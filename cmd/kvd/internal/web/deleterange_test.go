@@ -67,6 +67,29 @@ func TestRanges(t *testing.T) {
 	})
 }
 
+func TestRangeDeleteWithOneBoundSparesOtherBuckets(t *testing.T) {
+	eachStore(t, func(t *testing.T, c *connection, _ frontend.Options) {
+		for _, key := range []string{"cart/7", "logs/2030", "logs/2031", "user/1"} {
+			c.expect(t, sample{method: "PUT", target: "/v1/kv/" + key}, http.StatusNoContent)
+		}
+		for _, step := range [][2]string{
+			{"to=logs/2031", "other buckets"},
+			{"from=logs/2031", "other buckets"},
+			{"from=logs/2031&all=false", "other buckets"},
+			{"all", "no keys are selected"},
+			{"to=logs/2031&dry_run", `"selected":2`},
+			{"prefix=logs/&to=logs/2031", `"deleted":1`},
+			{"from=logs/2031&all", `"deleted":2`},
+		} {
+			w := c.do(sample{method: "DELETE", target: "/v1/kv?" + step[0]})
+			if !strings.Contains(w.Body.String(), step[1]) {
+				t.Errorf("%s: %d %s, want %s", step[0], w.Code, w.Body, step[1])
+			}
+		}
+		c.expect(t, sample{method: "GET", target: "/v1/kv/cart/7"}, http.StatusOK)
+	})
+}
+
 // slowDeleter takes longer than a request may for each group of keys.
 type slowDeleter struct{ frontend.Store }
 

@@ -88,6 +88,15 @@ func statusOf(err error) int {
 	return http.StatusInternalServerError
 }
 
+// withHint adds to the error of a request what its client can do instead.
+func (h handler) withHint(r *http.Request, err error) error {
+	if err != nil && mayBeDueToIdempotencyKey(r, err) {
+		return fmt.Errorf("%w; without Idempotency-Key the request may succeed, but a repetition "+
+			"then takes effect again", err)
+	}
+	return err
+}
+
 // failure is the body of an error response.
 type failure struct {
 	Error string `json:"error"`

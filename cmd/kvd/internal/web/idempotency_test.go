@@ -53,21 +53,26 @@ func TestIdempotencyKey(t *testing.T) {
 	})
 }
 
-// Older versions ignored the header, so these requests succeeded.
-func TestIdempotencyKeyThatCannotApplyIsReported(t *testing.T) {
+// Executed without its idempotency key, the repetition of a PUT revived a deleted key.
+func TestIdempotencyKeyThatCannotApplyIsRefused(t *testing.T) {
 	eachStore(t, func(t *testing.T, c *connection, _ frontend.Options) {
 		c.expect(t, sample{method: "PUT", target: "/v1/kv/atomic/k", body: strings.Repeat("v", 1<<20+1)}, 204)
+		c.expect(t, sample{method: "PUT", target: "/v1/kv/plain", body: "v"}, 204)
 		for _, s := range []sample{
-			{method: "PUT", target: "/v1/kv/plain", body: "v"},
+			{method: "PUT", target: "/v1/kv/token/7", body: "v"},
 			{method: "DELETE", target: "/v1/kv/plain"},
+			{method: "DELETE", target: "/v1/kv?prefix=plain"},
 			{method: "POST", target: "/v1/kv", header: asJSON, body: "atomic/a=v"},
 			{method: "POST", target: pathOfTxn, header: asJSON,
 				body: `{"reads":[{"key":"atomic/k"}],"writes":[{"key":"atomic/k","delete":true}]}`},
 		} {
-			if w := c.doOnce(s, "once"); w.Code > 204 || w.Header().Get("Idempotency-Key-Ignored") == "" {
-				t.Errorf("%v: %d, %v", s, w.Code, w.Header())
+			w := c.doOnce(s, "once")
+			if (w.Code != 501 && w.Code != 413) || !strings.Contains(w.Body.String(), "Idempotency-Key") {
+				t.Errorf("%v: %d, %.200s", s, w.Code, w.Body)
 			}
 		}
-		c.expect(t, sample{method: "GET", target: "/v1/kv/atomic/k"}, http.StatusNotFound)
+		for key, status := range map[string]int{"token/7": 404, "atomic/a": 404, "plain": 200, "atomic/k": 200} {
+			c.expect(t, sample{method: "GET", target: "/v1/kv/" + key}, status)
+		}
 	})
 }

@@ -75,18 +75,16 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 	ctx, cancel := writeContext(r, m)
 	defer cancel()
 
-	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
-		if m.isCondition {
-			putIf := func(when client.Condition, idempotencyKey string) (client.Written, error) {
-				o.IdempotencyKey = idempotencyKey
-				return h.store.putIf(ctx, h.key, value, when, o)
-			}
-			return written(w)(m.apply(idempotencyKey, putIf))
+	if m.isCondition {
+		putIf := func(when client.Condition, idempotencyKey string) (client.Written, error) {
+			o.IdempotencyKey = idempotencyKey
+			return h.store.putIf(ctx, h.key, value, when, o)
 		}
-		o.Context = m.context
-		o.IdempotencyKey = idempotencyKey
-		return h.writtenWithContext(ctx, w, m, value)(h.store.put(ctx, h.key, value, o))
-	})
+		return written(w)(m.apply(idempotencyKeyOf(r), putIf))
+	}
+	o.Context = m.context
+	o.IdempotencyKey = idempotencyKeyOf(r)
+	return h.writtenWithContext(ctx, w, m, value)(h.store.put(ctx, h.key, value, o))
 }
 
 func isMultipart(r *http.Request) bool {
@@ -112,17 +110,15 @@ func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 	ctx, cancel := writeContext(r, m)
 	defer cancel()
 
-	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
-		if m.isCondition {
-			deleteIf := func(when client.Condition, idempotencyKey string) (client.Written, error) {
-				return client.Written{}, h.store.deleteIf(ctx, h.key, when, idempotencyKey)
-			}
-			return written(w)(m.apply(idempotencyKey, deleteIf))
+	if m.isCondition {
+		deleteIf := func(when client.Condition, idempotencyKey string) (client.Written, error) {
+			return client.Written{}, h.store.deleteIf(ctx, h.key, when, idempotencyKey)
 		}
-		o.Context = m.context
-		o.IdempotencyKey = idempotencyKey
-		return h.writtenWithContext(ctx, w, m)(h.store.delete(ctx, h.key, o))
-	})
+		return written(w)(m.apply(idempotencyKeyOf(r), deleteIf))
+	}
+	o.Context = m.context
+	o.IdempotencyKey = idempotencyKeyOf(r)
+	return h.writtenWithContext(ctx, w, m)(h.store.delete(ctx, h.key, o))
 }
 
 // writeContext limits the total time of a write that may take several requests to the store. For a

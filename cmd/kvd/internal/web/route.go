@@ -46,7 +46,7 @@ var routes = []route{
 	{pathOfAll, readMethods, frontend.Read, handler.list,
 		[]string{"prefix", "from", "to", "reverse", "limit", "r", "cursor", "keys_only", "sloppy"}},
 	{pathOfAll, []string{http.MethodDelete}, frontend.ReadWrite, handler.deleteRange,
-		[]string{"prefix", "from", "to", "w", "dry_run", "sloppy"}},
+		[]string{"prefix", "from", "to", "all", "w", "dry_run", "sloppy"}},
 	{pathOfAll, post, frontend.Write, handler.putLines, writeParameters},
 	{pathOfKey, readMethods, frontend.Read, handler.get, []string{"r", "sloppy"}},
 	{pathOfKey, []string{http.MethodPut}, frontend.Write, handler.put, writeParameters},
@@ -100,7 +100,7 @@ func (d *Server) route(w http.ResponseWriter, r *http.Request, caller *frontend.
 			return err
 		}
 		h.allowed = route.parameters
-		return route.serve(h, w, r)
+		return h.withHint(r, route.serve(h, w, r))
 	}
 
 	return noRoute(w, path)

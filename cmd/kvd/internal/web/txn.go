@@ -30,13 +30,8 @@ func (h handler) transact(w http.ResponseWriter, r *http.Request) error {
 	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
 
-	var result client.TxnResult
-	err = withIdempotencyKey(w, r, func(idempotencyKey string) (err error) {
-		txn.IdempotencyKey = idempotencyKey
-		result, err = h.store.transact(ctx, txn)
-		return err
-	})
-
+	txn.IdempotencyKey = idempotencyKeyOf(r)
+	result, err := h.store.transact(ctx, txn)
 	status := http.StatusOK
 	if _, isUnmet := errors.AsType[*client.CheckError](err); isUnmet {
 		status = http.StatusPreconditionFailed
@@ -65,14 +60,12 @@ func (h handler) add(w http.ResponseWriter, r *http.Request) error {
 	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
 
-	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
-		o.IdempotencyKey = idempotencyKey
-		sum, err := h.store.add(ctx, h.key, by, o)
-		if err == nil {
-			respondJSON(w, http.StatusOK, sum)
-		}
-		return err
-	})
+	o.IdempotencyKey = idempotencyKeyOf(r)
+	sum, err := h.store.add(ctx, h.key, by, o)
+	if err == nil {
+		respondJSON(w, http.StatusOK, sum)
+	}
+	return err
 }
 
 // readJSON returns the options and the body of a POST that takes no conditional headers.
