@@ -84,7 +84,11 @@ func (env *Env) ReportError(cmd *cobra.Command, err error) int {
 	}
 	settings := env.settingsOf(cmd)
 	fmt.Fprintf(env.Stderr, "%s: %s\n", name, display.HideSecretsOf(settings, errorText(err)))
-	if h := env.hint(err, name); h != "" {
+	h := env.hint(err, name)
+	if _, isUnavailable := errors.AsType[*wire.UnavailableError](err); isUnavailable && h == "" {
+		h = unavailableHint(cmd)
+	}
+	if h != "" {
 		fmt.Fprintf(env.Stderr, "  %s\n", display.HideSecretsOf(settings, h))
 	}
 	if _, ok := errors.AsType[*InvalidSettingError](err); ok && env.invalidSettingsCode != 0 {
@@ -271,11 +275,18 @@ func ownedHint(command string) string {
 		"another directory with --data"
 }
 
-func unavailableHint(e *wire.UnavailableError) string {
-	if e.Got > 0 {
-		return "kvd ring shows which nodes are up; --consistency ONE needs only one replica"
+// unavailableHint returns the hint for a request that lacks a quorum. It offers a sloppy quorum
+// only to a command that can use one.
+func unavailableHint(cmd *cobra.Command) string {
+	const hint = "kvd ring shows which nodes are up"
+	if cmd == nil || cmd.Flags().Lookup("consistency") == nil {
+		return hint
 	}
-	return "kvd ring shows which nodes are up"
+	if isSloppy, _ := cmd.Flags().GetBool("sloppy"); isSloppy {
+		return hint + "; --consistency ONE needs only one node, but reads can then be stale"
+	}
+	return hint + "; outside linearizable buckets, --sloppy or --consistency ONE needs fewer " +
+		"replicas, but reads can then miss acknowledged writes"
 }
 
 // certificateHint returns the hint for a node that rejects this client's certificate.
@@ -445,9 +456,6 @@ func dataHint(err error, command string) string {
 	if _, ok := errors.AsType[*ring.IdentityError](err); ok {
 		return "start the node with its previous flags, or choose another directory with --data; " +
 			"use kvd node to change the members of a running cluster"
-	}
-	if e, ok := errors.AsType[*wire.UnavailableError](err); ok {
-		return unavailableHint(e)
 	}
 
 	if e, ok := errors.AsType[*lsm.CorruptError](err); ok {

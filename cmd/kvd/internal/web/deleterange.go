@@ -76,7 +76,7 @@ func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	o.Strict = true // a scan of a fallback replica could miss keys
+	o.Strict, o.Sloppy = true, false // a scan of a fallback replica could miss keys
 	if err := h.account.Reserve(r.Context(), rangeDeleteBytes); err != nil {
 		return err
 	}

@@ -19,12 +19,12 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	level, isStrict, err := quorumOf(q, "r")
+	o, err := quorumOf(q, "r")
 	if err != nil {
 		return err
 	}
 
-	v, err := h.store.get(r.Context(), h.key, client.ReadOptions{Level: level, Strict: isStrict})
+	v, err := h.store.get(r.Context(), h.key, o)
 	if err != nil {
 		return err
 	}

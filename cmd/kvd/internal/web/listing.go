@@ -55,6 +55,11 @@ func listingOf(q url.Values) (l listing, err error) {
 		return l, err
 	}
 
+	l.options, err = quorumOf(q, "r")
+	if err != nil {
+		return l, err
+	}
+
 	l.options.Reverse, err = switchOf(q, "reverse")
 	if err != nil {
 		return l, err
@@ -64,8 +69,7 @@ func listingOf(q url.Values) (l listing, err error) {
 	if err != nil {
 		return l, badRequest("cursor: must be empty, or the Next-Cursor of the previous page")
 	}
-	l.options.Level, l.options.Strict, err = quorumOf(q, "r")
-	return l, err
+	return l, nil
 }
 
 // list responds with the pairs in a range of keys, one per line.

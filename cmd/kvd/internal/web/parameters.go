@@ -64,17 +64,17 @@ func boundsOf(q url.Values) (lower, upper []byte) {
 }
 
 // quorumOf parses the consistency level in the parameter with the given name, and the parameter
-// "sloppy", which lets fallback replicas count toward that level. The default is a sloppy QUORUM.
-func quorumOf(q url.Values, name string) (level ring.Level, isStrict bool, err error) {
-	isSloppy, err := switchOf(q, "sloppy")
-	isStrict = q.Has("sloppy") && !isSloppy
+// "sloppy", which lets fallback replicas count toward that level. Without it, the bucket decides.
+func quorumOf(q url.Values, name string) (o client.ReadOptions, err error) {
+	o.Sloppy, err = switchOf(q, "sloppy")
+	o.Strict = q.Has("sloppy") && !o.Sloppy
 	if err != nil || !q.Has(name) {
-		return ring.Quorum, isStrict, err
+		return o, err
 	}
-	if level, err = ring.ParseLevel(q.Get(name)); err != nil {
-		return 0, false, badRequest("%s=%s: %v", name, q.Get(name), err)
+	if o.Level, err = ring.ParseLevel(q.Get(name)); err != nil {
+		return o, badRequest("%s=%s: %v", name, q.Get(name), err)
 	}
-	return level, isStrict, nil
+	return o, nil
 }
 
 // writeOptions parses the parameters of a write.
@@ -91,10 +91,11 @@ func (h handler) writeOptions(r *http.Request) (o client.WriteOptions, err error
 		}
 	}
 
-	o.Level, o.Strict, err = quorumOf(q, "w")
+	quorum, err := quorumOf(q, "w")
 	if err != nil {
 		return o, err
 	}
+	o.Level, o.Strict, o.Sloppy = quorum.Level, quorum.Strict, quorum.Sloppy
 
 	// Ignoring these headers would silently drop a precondition, or replace a whole value with a
 	// part.
