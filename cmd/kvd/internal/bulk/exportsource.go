@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -63,9 +64,13 @@ func dialSource(ctx context.Context, env *cli.Env, lower, upper []byte) (exportS
 }
 
 func clusterSource(ctx context.Context, c cli.Client, lower, upper []byte) exportSource {
+	// The parts of a large hash are read with the quorum of the scan, so that a sloppy read cannot
+	// miss one in an export that reports success.
+	var isSloppy atomic.Bool
 	return exportSource{
 		scan: func(fn cli.ScanFunc) error {
 			hadQuorum, err := scanStrictFirst(func(o client.ReadOptions, fn cli.ScanFunc) error {
+				isSloppy.Store(o.Sloppy)
 				o.WithRecords = true // hashSink drops the real ones
 				return c.ScanValues(ctx, lower, upper, 0, o, fn)
 			}, fn)
@@ -75,7 +80,8 @@ func clusterSource(ctx context.Context, c cli.Client, lower, upper []byte) expor
 			return err
 		},
 		getAll: func(keys [][]byte) ([]client.Values, error) {
-			return c.GetAll(ctx, keys, client.ReadOptions{})
+			sloppy := isSloppy.Load()
+			return c.GetAll(ctx, keys, client.ReadOptions{Strict: !sloppy, Sloppy: sloppy})
 		},
 		close: c.Close,
 	}

@@ -25,9 +25,9 @@ flags make the deletion conditional and require a key in a linearizable bucket (
 If the condition is not met, nothing is deleted and the exit code is 4.
 
 With --prefix, --from, --to or --all instead of KEY, del counts the selected keys and asks for
-confirmation. It then deletes them one by one, with strict quorums unless you add --sloppy. A key
-that is written meanwhile may or may not be deleted. If the command fails, run it again. --from or
---to alone selects keys of every bucket, and therefore requires --all.`,
+confirmation. It then deletes them one by one, with strict quorums even in a sloppy bucket, unless
+you add --sloppy. A key that is written meanwhile may or may not be deleted. If the command fails,
+run it again. --from or --to alone selects keys of every bucket, and therefore requires --all.`,
 		Example: "  kvd del greeting\n" +
 			"  kvd del atomic/leader --if-value n1    # only if the value is still n1\n" +
 			"  kvd del --prefix 'chat/{room7}' --dry-run",

@@ -46,8 +46,8 @@ func (v *Cluster) quorumIssues() []Issue {
 		works    replicaTest
 		what, do string
 	}{
-		{whole(v.isUp), "too many replicas of %s are down (%s), so linearizable and " +
-			"--sloppy=false requests for their keys fail, and other reads may be stale",
+		{whole(v.isUp), "too many replicas of %s are down (%s), so quorum requests for " +
+			"their keys fail, unless they are sloppy, and sloppy reads may be stale",
 			"restart these nodes"},
 		{whole(v.takesWrites), "too many replicas of %s refuse writes (%s), so quorum writes " +
 			"may fail", "fix the issue reported for each of these nodes"},
