@@ -14,10 +14,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// settingsRestorer gives the target of a restore the caches and change feeds of the backup. A
-// setting that cannot be restored is only reported, because the keys are correct without it. The
-// target is the running node or cluster. The restore calls begin before it writes the keys, and
-// finish afterwards.
+// settingsRestorer gives the target of a restore the caches, change feeds and sloppy buckets of the
+// backup. A setting that cannot be restored is only reported, because the keys are correct without
+// it. The target is the running node or cluster. The restore calls begin before it writes the keys,
+// and finish afterwards.
 type settingsRestorer struct {
 	env     *cli.Env
 	to      cli.Client
@@ -75,6 +75,19 @@ func (r *settingsRestorer) begin(ctx context.Context, saved ring.Settings) {
 		s := bucketSetting{bucket, ring.FeedSetting(bucket), saved[ring.FeedSetting(name)],
 			describeFeed(feeds[name])}
 		plan(s, func() error { return r.checkUnset(s.name) })
+	}
+
+	sloppy := saved.Sloppy()
+	for _, name := range slices.Sorted(maps.Keys(sloppy.Named)) {
+		bucket := r.options.prefix + name
+		plan(bucketSetting{bucket, ring.SloppySetting(bucket), ring.SloppyOn, sloppyDescription},
+			func() error { return nil })
+	}
+
+	// That setting would also weaken the buckets of the target that the backup does not have.
+	if sloppy.All && !r.target.Sloppy().All {
+		fmt.Fprintln(r.env.Stderr, "kvd restore: all buckets were sloppy in the backup, which is "+
+			"not restored; in a cluster, you can run: kvd bucket set --all --sloppy")
 	}
 }
 

@@ -2,7 +2,9 @@ package page
 
 import (
 	"fmt"
+	"maps"
 	"math"
+	"slices"
 	"strings"
 	"time"
 
@@ -59,6 +61,9 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 		v.Summary = fmt.Sprintf("%d suspect", suspect)
 	}
 	v.Facts = describeCopies(r)
+	if m != nil {
+		v.Facts += describeSloppy(m.Settings.Sloppy())
+	}
 	return v
 }
 
@@ -71,6 +76,17 @@ func describeCopies(r *wire.Ring) string {
 		text += fmt.Sprintf(", but the replication factor is %d", r.Replicas)
 	}
 	return text + "."
+}
+
+// describeSloppy returns a further sentence that names the sloppy buckets, or "" if there is none.
+func describeSloppy(b ring.SloppyBuckets) string {
+	names := strings.Join(slices.Sorted(maps.Keys(b.Named)), "/, ") + "/"
+	if b.All {
+		names = "all buckets that are not linearizable"
+	} else if len(b.Named) == 0 {
+		return ""
+	}
+	return " Quorums are sloppy in " + names + "."
 }
 
 // noteOf describes an unusual membership or connection state, or returns "".

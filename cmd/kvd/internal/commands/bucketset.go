@@ -1,0 +1,158 @@
+package commands
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/kvd/internal/cli"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+var bucketSetHelp = `Change how the bucket NAME handles concurrent writes. The rules are:
+
+  siblings      ` + ruleDescriptions["siblings"] + `
+  lww           ` + ruleDescriptions["lww"] + `
+  linearizable  ` + ruleDescriptions["linearizable"] + `
+
+A bucket can be changed to or from linearizable only while it is empty and all nodes are up. An
+empty NAME ('') selects the keys that contain no slash.
+
+In a cluster, --sloppy makes sloppy quorums the default of the bucket, or with --all of every bucket
+that is not linearizable. Requests then succeed while most replicas of a key are down, but a read
+can miss an acknowledged write, and a deleted value can return. --sloppy=false undoes that.`
+
+// bucketChange is what kvd bucket set is asked to do.
+type bucketChange struct {
+	name, rule           string // rule is empty if it stays
+	isAll                bool
+	setsSloppy, isSloppy bool
+}
+
+func bucketSetCommand(env *cli.Env) *cobra.Command {
+	var b bucketChange
+	cmd := &cobra.Command{
+		Use:   "set [NAME [siblings|lww|linearizable]]",
+		Short: "Change the rule of a bucket, or its default quorum",
+		Long:  bucketSetHelp,
+		Example: "  kvd bucket set locks linearizable\n" +
+			"  kvd put locks/backup \"$(hostname)\" --if-absent --ttl 10m\n" +
+			"  kvd bucket set cart --sloppy\n  kvd bucket set --all --sloppy=false",
+		Args: b.parse,
+	}
+
+	env.AddClientFlags(cmd)
+	cmd.Flags().BoolVar(&b.isSloppy, "sloppy", false, "use sloppy quorums by default")
+	cmd.Flags().BoolVar(&b.isAll, "all", false, "apply --sloppy to all buckets, in place of NAME")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		ctx, cancel := env.WithTimeout(cmd.Context())
+		defer cancel()
+		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
+			if b.setsSloppy && c.Standalone != nil {
+				return env.NotInCluster()
+			}
+			m, err := b.apply(ctx, c)
+			if err != nil {
+				return err
+			}
+			return b.print(env, &m)
+		})
+	}
+	return cmd
+}
+
+func (b *bucketChange) parse(cmd *cobra.Command, args []string) error {
+	b.setsSloppy = cmd.Flags().Changed("sloppy")
+	switch {
+	case b.isAll && (len(args) > 0 || !b.setsSloppy):
+		return cli.Usagef("--all requires --sloppy or --sloppy=false, and takes no name or rule")
+	case b.isAll:
+		return nil
+	case b.setsSloppy && len(args) == 0:
+		return cli.Usagef("--sloppy requires a bucket name or --all")
+	case !b.setsSloppy || len(args) > 1:
+		if err := cli.ExactArgs(2, "a bucket name and a rule")(cmd, args); err != nil {
+			return err
+		}
+		if b.rule = args[1]; ruleDescriptions[b.rule] == "" {
+			return cli.Usagef("rule %q: must be siblings, lww or linearizable", b.rule)
+		}
+	}
+
+	b.name = strings.TrimSuffix(args[0], "/") // the name may be typed as a key prefix
+	if err := ring.CheckBucket(b.name); err != nil {
+		return &cli.UsageError{Err: err}
+	}
+	if b.isSloppy && b.rule == "linearizable" {
+		return cli.Usagef("a linearizable bucket cannot be sloppy")
+	}
+	if b.setsSloppy && b.name == "" {
+		return cli.Usagef("keys without a slash have no quorum setting of their own; use --all")
+	}
+	return nil
+}
+
+// apply changes the rule and then the setting, and returns the result.
+func (b *bucketChange) apply(ctx context.Context, c cli.Client) (m wire.ClusterMembers, err error) {
+	var changes []ring.Change
+	if b.rule != "" {
+		changes = append(changes, ring.Change{Do: ring.Bucket, Bucket: b.name, Rule: b.rule})
+	}
+
+	if b.setsSloppy {
+		if m, err = c.Members(ctx, nil, false); err != nil { // without a change, this only reads
+			return m, err
+		}
+		settings, err := b.settings(m.Settings.Sloppy())
+		if err != nil {
+			return m, err
+		}
+		changes = append(changes, ring.Change{Do: ring.Configure, Settings: settings})
+	}
+
+	for i := 0; i < len(changes) && err == nil; i++ {
+		m, err = c.Members(ctx, &changes[i], false) // false: apply it, not only plan it
+	}
+	return m, err
+}
+
+// settings returns the settings to change, given the buckets that are sloppy now. An empty value
+// removes a setting.
+func (b *bucketChange) settings(now ring.SloppyBuckets) (ring.Settings, error) {
+	switch {
+	case b.isAll && b.isSloppy:
+		return ring.Settings{ring.SloppyAll: ring.SloppyOn}, nil
+	case b.isAll:
+		settings := ring.Settings{ring.SloppyAll: ""}
+		for name := range now.Named {
+			settings[ring.SloppySetting(name)] = ""
+		}
+		return settings, nil
+	case b.isSloppy:
+		return ring.Settings{ring.SloppySetting(b.name): ring.SloppyOn}, nil
+	case now.All:
+		return nil, cli.Usagef("all buckets are sloppy, so nothing was changed; run kvd bucket " +
+			"set --all --sloppy=false, and then make single buckets sloppy")
+	}
+	return ring.Settings{ring.SloppySetting(b.name): ""}, nil
+}
+
+func (b *bucketChange) print(env *cli.Env, m *wire.ClusterMembers) error {
+	rules, err := ring.ParseRules(m.Buckets)
+	if err != nil {
+		return err
+	}
+	if b.isAll {
+		return listBuckets(env, rules, m.Settings, m.LegacyLayout)
+	}
+
+	j := bucketJSONOf(b.name, rules, m.Settings.Sloppy())
+	if env.Output == cli.OutputJSON {
+		return env.PrintJSON(j)
+	}
+	_, err = fmt.Fprintf(env.Stdout, "%s: %s\n", bucketName(b.name), j.describe())
+	return err
+}
