@@ -43,8 +43,8 @@ The target does not need the same number of nodes as the backup. A restored key
 overwrites an existing key with the same name. To restore the keys under new
 names instead, add --prefix. Siblings (concurrent values) and expiry times are
 preserved. Unless you pass --keep-rules, the bucket rules of the backup are
-applied first. If a rule cannot be applied, no key is written. Caches and change
-feeds are restored with the rules, and those that remain different are reported.
+applied first. If a rule cannot be applied, no key is written. Caches, change feeds
+and sloppy buckets are restored too, and those that remain different are reported.
 
 If the location holds the backups of several databases, the command lists them
 and exits with code 2. Choose a backup by passing its exact timestamp to --at.
@@ -73,7 +73,7 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 	f.BoolVar(&o.resume, "resume", false,
 		"with --running, skip keys that already have the value from the backup")
 	f.BoolVar(&o.keepRules, "keep-rules", false,
-		"with --running, do not restore the rules, caches and change feeds of buckets")
+		"with --running, do not restore the rules and settings of buckets")
 	f.BoolVar(&o.onDemand, "on-demand", false,
 		"with --data, let the node download the data while it serves")
 	addMomentFlag(cmd, &o.at)
