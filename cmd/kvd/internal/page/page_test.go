@@ -126,6 +126,19 @@ func TestPageOfACluster(t *testing.T) {
 	}
 }
 
+func TestPageNamesSloppyBuckets(t *testing.T) {
+	for name, want := range map[string]string{
+		ring.SloppySetting("cart"): "replicas. Quorums are sloppy in cart/.",
+		ring.SloppyAll:             "sloppy in all buckets that are not linearizable.",
+		ring.FeedSetting("cart"):   "replicas.",
+	} {
+		m := &wire.ClusterMembers{Settings: ring.Settings{name: ring.SloppyOn}}
+		if got := makeRing(cluster("alive", "alive", "alive"), m).Facts; !strings.HasSuffix(got, want) {
+			t.Errorf("with the setting %s: %s", name, got)
+		}
+	}
+}
+
 // TestPageOfAStandaloneNode checks that the page shows no ring and no health issues.
 func TestPageOfAStandaloneNode(t *testing.T) {
 	s := nodeOf(nil)
