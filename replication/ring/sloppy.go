@@ -36,6 +36,15 @@ func (s Settings) Sloppy() SloppyBuckets {
 	return SloppyBuckets{All: s[SloppyAll] == SloppyOn, Named: ofBuckets(s, sloppyPrefix, parse)}
 }
 
+// SloppyByDefault is like [Settings.Sloppy], except in a cluster that is being upgraded from
+// version 1.2 or may return to it. There all buckets are sloppy, as in that version.
+func (t *Topology) SloppyByDefault() SloppyBuckets {
+	if !HasNewFeatures(t.Level) && !t.IsNew() {
+		return SloppyBuckets{All: true}
+	}
+	return t.Settings.Sloppy()
+}
+
 // Has reports whether a key is in a sloppy bucket.
 func (b SloppyBuckets) Has(key []byte) bool {
 	return b.All || (len(b.Named) > 0 && b.Named[string(BucketOf(key))])

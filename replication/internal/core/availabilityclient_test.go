@@ -36,11 +36,11 @@ type requestKind struct {
 var requestKinds = []requestKind{
 	{"get", allBuckets, wire.Op{Kind: wire.KindRead}},
 	{"get at ONE", quorumBuckets, wire.Op{Kind: wire.KindRead, Level: ring.One}},
-	{"strict get", quorumBuckets, wire.Op{Kind: wire.KindRead, Strict: true}},
+	{"sloppy get", quorumBuckets, wire.Op{Kind: wire.KindRead, Sloppy: true}},
 	{"scan", allBuckets, wire.Op{Kind: wire.KindPage, Limit: 10}},
 	{"put", allBuckets, wire.Op{Kind: wire.KindWrite}},
 	{"put at ONE", quorumBuckets, wire.Op{Kind: wire.KindWrite, Level: ring.One}},
-	{"strict put", quorumBuckets, wire.Op{Kind: wire.KindWrite, Strict: true}},
+	{"sloppy put", quorumBuckets, wire.Op{Kind: wire.KindWrite, Sloppy: true}},
 	{"put with a TTL", allBuckets, wire.Op{Kind: wire.KindWrite, TTL: 3_600_000}},
 	{"put with a context", allBuckets, wire.Op{Kind: wire.KindWrite, HasContext: true}},
 	{"delete", allBuckets, wire.Op{Kind: wire.KindWrite, Tombstone: true}},

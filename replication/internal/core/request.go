@@ -79,6 +79,13 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		return
 	}
 
+	// Only the quorum mode has sloppy quorums. Another may pass raw on to a node of version 1.2,
+	// which does not know the mark.
+	if op.Sloppy && len(op.Key) > 0 && s.router.modes[s.modeIndex(op.Key)] != s.lastMode() {
+		op.Sloppy = false
+		raw = op.Encode()
+	}
+
 	caches := s.caches.of(s.Env.Topology)
 	applyDefaultTTL(caches, op)
 	op.ShowsExpiry = op.SeesDefaultTTL(caches)
@@ -88,7 +95,7 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		if op.Tombstone {
 			op.Level = ring.All
 		}
-		op.Strict = true
+		op.Strict, op.Sloppy = true, false
 		s.lastMode().Start(from, *op, raw, deadline)
 		return
 	}

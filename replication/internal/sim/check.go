@@ -256,8 +256,8 @@ func (k *Checker) acknowledgedOne(x *issuedWrite, op *wire.Op, a wire.Response) 
 		}
 		n := s.ByID[m.ID]
 		owner := s.Place.Owns(m.ID, part)
-		if !owner && op.Strict {
-			s.Failf("S5: %s is not an owner of %s, and the write was strict", m.ID, key)
+		if !owner && !op.Sloppy {
+			s.Failf("S5: %s is not an owner of %s, and the write was not sloppy", m.ID, key)
 		}
 		if owner && !n.Wiped && !n.Disk.Durable.Object(part, []byte(key)).Clock.Covers(x.dot) {
 			s.Failf("S5: %s does not hold %v of %s durably", m.ID, x.dot, key)

@@ -107,7 +107,7 @@ func (c *client) call(node *Node, op *wire.Op, done func(token uint64, response 
 // and have not expired.
 func (c *client) read(node *Node, key string) {
 	op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: c.sim.Setup.ReadLevel,
-		Strict: c.sim.Setup.Strict}
+		Strict: c.sim.Setup.Strict, Sloppy: c.sim.Setup.isSloppy()}
 	process := node.Process
 	clock := node.Clock
 	began := node.Instant().WallMillis
@@ -145,7 +145,8 @@ func (c *client) read(node *Node, key string) {
 func (c *client) write(node *Node, key string) {
 	c.writes++
 	op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Level: c.sim.Setup.WriteLevel,
-		Strict: c.sim.Setup.Strict, Durability: lsm.Sync, AwaitReplicas: c.sim.Setup.Bulk}
+		Strict: c.sim.Setup.Strict, Sloppy: c.sim.Setup.isSloppy(), Durability: lsm.Sync,
+		AwaitReplicas: c.sim.Setup.Bulk}
 	if c.sim.Setup.Deletes && c.rng.IntN(4) == 0 {
 		op.Tombstone = true
 	} else {

@@ -471,7 +471,7 @@ func (k *Checker) checkDurableQuorum(key string, op *wire.Op, x *issuedWrite) {
 		holds = append(holds, ring.Held{Node: n.ID, Owner: n.ID})
 	}
 
-	if !op.Strict && len(holds) > 0 {
+	if op.Sloppy && len(holds) > 0 {
 		return // a sloppy quorum may consist of fallback replicas
 	}
 

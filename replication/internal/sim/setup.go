@@ -16,7 +16,7 @@ type Setup struct {
 	Nodes, Replicas, Zones int
 	Clients, Keys          int
 	WriteLevel, ReadLevel  ring.Level
-	Strict                 bool // quorums consist of owners only, without fallback replicas
+	Strict, Sloppy         bool // the kind of quorum that requests ask for, if any; see wire.Op
 	LWW                    bool // conflicts are resolved by last-writer-wins instead of siblings
 	Faults                 simnet.Faults
 	Bandwidth              int64 // bytes per second in each direction of a link; 0: unlimited
@@ -87,6 +87,7 @@ func drawSetup(rng *rand.Rand) Setup {
 		Length:  time.Duration(5+rng.IntN(20)) * time.Second,
 	}
 
+	s.Sloppy = s.Faults.Jitter.Microseconds()%2 == 0 // half of those that are not strict
 	s.Replicas = min(s.Nodes, 1+rng.IntN(5))
 	if flip(0.6) {
 		s.Replicas = 3
@@ -224,3 +225,7 @@ func DrawTransactions(s *Setup) {
 		s.Late = 500 * time.Millisecond
 	}
 }
+
+// isSloppy reports whether requests ask for a sloppy quorum. Strict takes precedence, so that a
+// test can set it in any drawn setup.
+func (s *Setup) isSloppy() bool { return s.Sloppy && !s.Strict }

@@ -33,7 +33,7 @@ func (p *putOp) onlyAwaits(e *env.Env, t *target) bool {
 	if !p.awaits(e, t) {
 		return false
 	}
-	_, isEnough := e.Place.IsQuorum(p.part, p.op.Level, heldBy(p.targets, ackedTargets))
+	_, isEnough := e.Place.IsQuorum(p.part, p.op.Level, p.heldBy(p.targets, ackedTargets))
 	return isEnough
 }
 

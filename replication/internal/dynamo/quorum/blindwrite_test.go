@@ -164,6 +164,7 @@ func TestWriteWithoutContextAroundBrokenLink(t *testing.T) {
 func TestFallbackSupersedesValuesOfOtherFallbacks(t *testing.T) {
 	const keys = 40
 	s := sim.QuietCluster(t, 9, env.Switches{})
+	s.MakeSloppy(t)
 	owners, others := s.Owners("k0")
 	for _, n := range owners {
 		n.Crash()

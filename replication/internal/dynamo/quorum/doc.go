@@ -1,5 +1,5 @@
 // Package quorum is the Dynamo-style replication mode. It coordinates reads, writes, batches and
-// scans at the consistency level of each request, with sloppy quorums, hedged requests and read
+// scans at the consistency level of each request, with fallback replicas, hedged requests and read
 // repair, and it serves the replica side of these requests for other coordinators. It stores hints,
 // but package repair delivers them.
 //
@@ -9,13 +9,14 @@
 // # Terms
 //
 // The owners of a partition are the N nodes that store it. A fallback replica is another node that
-// takes the place of an unavailable owner. A sloppy quorum counts fallback replicas, and a strict
-// one does not. A node is silent if it is connected but leaves requests without a response. An
-// object is all that a replica stores for a key: its vector clock and its concurrent values, the
-// siblings. Each value has a dot, its unique ID in that clock. A causal context is the clock that a
-// client has read, and says which values its write replaces. A hint records that an owner lacks the
-// current object of a key. The partition epoch (Place.EpochOf) increases whenever the owners
-// change. While a partition moves, its writers (Place.Writers) are both its old and its new owners.
+// takes the place of an unavailable owner. It stores writes in any case, but only a sloppy quorum
+// counts it; the default quorum is strict, so that any R + W > N replicas overlap. A node is silent
+// if it is connected but leaves requests without a response. An object is all that a replica stores
+// for a key: its vector clock and its concurrent values, the siblings. Each value has a dot, its
+// unique ID in that clock. A causal context is the clock that a client has read, and says which
+// values its write replaces. A hint records that an owner lacks the current object of a key. The
+// partition epoch (Place.EpochOf) increases whenever the owners change. While a partition moves,
+// its writers (Place.Writers) are both its old and its new owners.
 //
 // The consistency level of a request (Op.Level) determines R and W. The keys of linearizable
 // buckets are stored as Paxos records (package cas), and concern this package only in scans.
@@ -26,8 +27,8 @@
 //
 // # Writes
 //
-// A node that is not a replica coordinates a write only if it can forward the write to no replica,
-// typically because all are unreachable or silent.
+// A node that is not a replica coordinates a write only if the quorum is sloppy and it can forward
+// the write to no replica, typically because all are unreachable or silent.
 //
 // A write without a causal context also waits until a majority of the owners, if they respond, has
 // compared it with what they had stored. If they had values that the coordinator lacked, a second
@@ -41,6 +42,6 @@
 // # Reads
 //
 // The coordinator queries one more replica when a replica fails, is silent for 250 ms, or exceeds
-// its mean response time by four times the mean deviation. A fallback replica counts toward R only
-// in place of a replica that is unreachable, has failed or is silent.
+// its mean response time by four times the mean deviation. A fallback replica counts toward the R
+// of a sloppy read only in place of a replica that is unreachable, has failed or is silent.
 package quorum

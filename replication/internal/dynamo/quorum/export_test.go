@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -43,4 +44,27 @@ func ResumeWrite(mode env.Mode, from env.Origin, op wire.Op, need int, err error
 		return
 	}
 	p.begin(qm.env)
+}
+
+// RetryWhenNotReady begins a write, clears Env.Ready, and fails the local write so that it is
+// retried. It returns the number of local writes that have begun, and discards all effects.
+func RetryWhenNotReady(mode env.Mode, op wire.Op) (writes int) {
+	qm := mode.(*Mode)
+	e := qm.env
+	before := len(e.Effects)
+	p := &putOp{mode: qm, from: env.Origin{Node: "n2", Token: 1}, op: op, part: ring.PartitionOf(op.Key),
+		need: 2, deadline: e.Now.Since + time.Second}
+	p.begin(e)
+	e.Ready = false
+	p.localWriteFailed(e, replica.ErrStale)
+	e.Ready = true
+	e.End(p.id)
+
+	for _, f := range e.Effects[before:] {
+		if f.Work != nil {
+			writes++
+		}
+	}
+	e.Effects = e.Effects[:before]
+	return writes
 }

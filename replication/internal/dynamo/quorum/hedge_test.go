@@ -13,6 +13,7 @@ import (
 // A quorum read or write must not miss a write while all replicas respond.
 func TestFallbackReplacesOnlySilentReplica(t *testing.T) {
 	s := sim.QuietCluster(t, 6, env.Switches{})
+	s.MakeSloppy(t)
 	owners, _ := s.Owners("k")
 	put := func() {
 		if _, err := s.Put(owners[0], "k", "v", ring.Quorum, false); err != nil {

@@ -36,10 +36,11 @@ func (p *putOp) assertState(e *env.Env) {
 	invariants.Assert(len(p.findings) == 0 || (!p.op.HasContext && p.second == nil),
 		"only the first round of a blind write has findings")
 	invariants.Assert(p.isTarget(e.Self), "the coordinator stores the write itself")
+	isOwnTarget := func(t target) bool { return t.node == e.Self && t.owner == e.Self }
+	invariants.Assert(p.op.Sloppy || p.lingering || slices.ContainsFunc(p.targets, isOwnTarget),
+		"only a sloppy write is coordinated by a fallback replica")
 
 	for i, t := range p.targets {
-		invariants.Assert(t.node == t.owner || !p.op.Strict,
-			"a strict write uses no fallback replica")
 		isRival := func(u target) bool { return u.node == t.node && u.state != targetAcked }
 		isOpen := t.node != e.Self && t.state != targetAcked
 		invariants.Assert(!isOpen || !slices.ContainsFunc(p.targets[:i], isRival),
@@ -61,11 +62,14 @@ func (p *putOp) assertSuccess(e *env.Env) {
 	}
 
 	for _, set := range sets {
-		var nodes, owners []ring.NodeID
+		var nodes, owners, ownCopies []ring.NodeID
 		for _, t := range p.targets {
 			if t.state == targetAcked && slices.Contains(set, t.owner) {
 				nodes = append(nodes, t.node)
 				owners = append(owners, t.owner)
+			}
+			if t.state == targetAcked && t.node == t.owner && slices.Contains(set, t.node) {
+				ownCopies = append(ownCopies, t.node)
 			}
 		}
 
@@ -74,6 +78,8 @@ func (p *putOp) assertSuccess(e *env.Env) {
 			"a write succeeds only with W distinct nodes in every replica set")
 		invariants.Assert(distinct(owners) >= need,
 			"an owner and its fallback replica count once toward W")
+		invariants.Assert(p.op.Sloppy || distinct(ownCopies) >= need,
+			"only a sloppy write counts a fallback replica")
 	}
 }
 
@@ -90,8 +96,8 @@ func (g *getOp) assertSuccess(e *env.Env) {
 		if q.state == queryCurrent || (q.state == queryResponded && q.digest == digest) {
 			upToDate = append(upToDate, q.node)
 		}
-		invariants.Assert(!g.op.Strict || !isSamePlacement || e.Place.Writes(q.node, g.part),
-			"a strict read uses no fallback replica")
+		invariants.Assert(g.op.Sloppy || !isSamePlacement || e.Place.Writes(q.node, g.part),
+			"only a sloppy read uses a fallback replica")
 	}
 
 	isOwner := func(id ring.NodeID) bool { return e.Place.Owns(id, g.part) }
@@ -133,6 +139,9 @@ func (s *scanOp) assertComplete(e *env.Env) {
 	isOwner := func(id ring.NodeID) bool { return e.Place.Owns(id, s.op.Part) }
 	invariants.Assert(slices.ContainsFunc(responders, isOwner),
 		"a scan includes an owner, because a fallback replica lacks the older keys")
+	invariants.Assert(s.op.Sloppy || s.epoch != e.Place.EpochOf(s.op.Part) ||
+		len(env.Pick(responders, isOwner)) == len(responders),
+		"only a sloppy scan uses a fallback replica")
 	need := required(s.op.Level, len(e.Place.Owners(s.op.Part)))
 	invariants.Assert(s.epoch != e.Place.EpochOf(s.op.Part) || distinct(responders) >= need,
 		"a scan succeeds only with R distinct nodes")

@@ -67,6 +67,7 @@ func TestIdenticalReadsAreCoalesced(t *testing.T) {
 // times out.
 func TestReadsAreHedged(t *testing.T) {
 	s := sim.QuietCluster(t, 5, env.Switches{})
+	s.MakeSloppy(t)
 	owners, _ := s.Owners("k")
 	if _, err := s.Put(owners[0], "k", "v", ring.All, false); err != nil {
 		t.Fatal(err)
@@ -91,6 +92,7 @@ func TestReadsAreHedged(t *testing.T) {
 // readable.
 func TestKeyIsNotReportedAbsentWithoutAnOwner(t *testing.T) {
 	s := sim.QuietCluster(t, 5, env.Switches{})
+	s.MakeSloppy(t)
 	owners, others := s.Owners("k")
 	if _, err := s.Put(owners[0], "k", "v", ring.All, false); err != nil {
 		t.Fatal(err)

@@ -14,6 +14,7 @@ import (
 // The node has connected to the fallback replicas, but not yet to the other owners.
 func TestRestartedNodeDoesNotReplaceHealthyOwners(t *testing.T) {
 	s := sim.QuietCluster(t, 5, env.Switches{})
+	s.MakeSloppy(t)
 	owners, _ := s.Owners("k")
 	restarted := owners[0]
 	restarted.Crash()

@@ -101,6 +101,7 @@ func TestScanWhenNodesAreSlowOrDown(t *testing.T) {
 		}, false, 2 * sim.Timeout, 1, 0, true},
 	} {
 		s := sim.QuietCluster(t, 5, env.Switches{Hints: true, Trees: true, ReadRepair: true})
+		s.MakeSloppy(t)
 		owners, others := s.Owners("{t}")
 		crash(s, owners[2])
 		coordinator := others[1]

@@ -120,7 +120,7 @@ func (c *scanCommit) hasProposedFloor() bool {
 // isMajority reports whether the scan needs a majority of the owners. Only such a scan waits for
 // the leader to decide a floor. Any other must succeed even if there is no leader.
 func (s *scanOp) isMajority(e *env.Env) bool {
-	return s.op.Strict && s.need > len(e.Place.Owners(s.op.Part))/2
+	return !s.op.Sloppy && s.need > len(e.Place.Owners(s.op.Part))/2
 }
 
 // firstFloorPause doubles with each further wait of a scan.

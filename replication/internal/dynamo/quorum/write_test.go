@@ -18,6 +18,7 @@ import (
 func TestSloppyQuorumAcceptsWritesWithOneOwner(t *testing.T) {
 	sim.CheckNecessary(t, env.Switches{Sloppy: true}, func(off env.Switches) error {
 		s := sim.QuietCluster(t, 5, off)
+		s.MakeSloppy(t)
 		owners, others := s.Owners("k")
 		owners[0].Crash()
 		owners[1].Crash()
@@ -49,9 +50,10 @@ func TestSloppyQuorumAcceptsWritesWithOneOwner(t *testing.T) {
 	})
 }
 
-// A strict quorum does not count fallback replicas.
+// A strict quorum does not count fallback replicas, even in a sloppy bucket.
 func TestStrictQuorumIsRefusedWithoutOwners(t *testing.T) {
 	s := sim.QuietCluster(t, 5, env.Switches{})
+	s.MakeSloppy(t)
 	owners, others := s.Owners("k")
 	owners[0].Crash()
 	owners[1].Crash()

@@ -44,7 +44,7 @@ func (p *putOp) Wake(e *env.Env) {
 // the next regular check. It is therefore also called after the hedge delay, the time within which
 // that node normally responds.
 func (p *putOp) wakeEarlyIfSilent(e *env.Env, t *target) {
-	if !e.IsResponsive(t.node) && p.isSloppy(e) && len(e.Place.Fallbacks(p.part)) > 0 {
+	if !e.IsResponsive(t.node) && usesFallbacks(e) && len(e.Place.Fallbacks(p.part)) > 0 {
 		e.WakeAt(p.id, t.sent+e.HedgeDelay(t.node))
 	}
 }
@@ -75,6 +75,6 @@ func (p *putOp) cannotReachQuorum(e *env.Env) bool {
 		return t.state == targetFailed ||
 			(t.state == targetWaiting && e.IsResponseLost(t.node, t.sent))
 	})
-	_, isEnough := e.Place.IsQuorum(p.part, p.op.Level, heldBy(remaining, allTargets))
+	_, isEnough := e.Place.IsQuorum(p.part, p.op.Level, p.heldBy(remaining, allTargets))
 	return !isEnough
 }
