@@ -61,7 +61,10 @@ func catchUpIssues(name string, h *stats.NodeHealth,
 		what := fmt.Sprintf("%s is catching up, with %s", name, catchUpProgress(&h.CatchUp))
 		if down := slices.DeleteFunc(slices.Clone(h.CatchUp.WaitsFor), isUp); len(down) > 0 {
 			return []Issue{{Warning, name, what, fmt.Sprintf("restart %s, whose data it "+
-				"needs, and do not stop or replace another node", joinNodes(down))}}
+				"needs, and do not stop or replace another node; if that data is lost, run kvd "+
+				"node remove %s --dead or, without a majority of the voters, kvd node recover "+
+				"--dead %s", joinNodes(down), down[0],
+				strings.ReplaceAll(joinNodes(down), " ", ""))}}
 		}
 		return []Issue{{Warning, name, what, keepOthers}}
 

@@ -85,7 +85,7 @@ func (qm *Mode) peerRead(from ring.NodeID, m *env.Message) {
 	part := ring.PartitionOf(m.Key)
 	// A node that is catching up after the loss of its disk may lack writes that it has
 	// acknowledged, so its response must not count toward a quorum.
-	if !qm.catchUp.ReadsCount(part) {
+	if !qm.readsCount(part, m.Flags&env.FlagSloppy != 0) {
 		qm.env.Send(from, env.ClassRequest,
 			&env.Message{Kind: env.MsgReadAck, ID: m.ID, Ack: env.AckFailed})
 		return

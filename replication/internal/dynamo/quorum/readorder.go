@@ -5,8 +5,26 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 )
+
+// readsCount reports whether this node's reads of a partition count toward a quorum. After the loss
+// of its disk, they may count toward a sloppy quorum sooner.
+func (qm *Mode) readsCount(part ring.Partition, isSloppy bool) bool {
+	if isSloppy {
+		return qm.catchUp.SloppyReadsCount(part)
+	}
+	return qm.catchUp.ReadsCount(part)
+}
+
+// sloppyFlag returns the flag that tells a replica the kind of quorum, for its call of readsCount.
+func sloppyFlag(e *env.Env, isSloppy bool) uint8 {
+	if isSloppy && ring.HasNewFeatures(e.Level()) {
+		return env.FlagSloppy
+	}
+	return 0
+}
 
 // readOrder returns the nodes to read from, best first:
 //
@@ -20,7 +38,7 @@ func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) [
 	owners := qm.env.Place.Owners(part)
 	order := buf[:0]
 	for _, id := range owners {
-		if qm.env.Reachable(id) && (id != qm.env.Self || qm.catchUp.ReadsCount(part)) {
+		if qm.env.Reachable(id) && (id != qm.env.Self || qm.readsCount(part, !strict)) {
 			order = append(order, id)
 		}
 	}

@@ -74,7 +74,8 @@ func (s *scanOp) requestCommit(e *env.Env, p *page) {
 	p.awaitsCommit = true
 	key := cas.CommitKey(s.op.Part)
 	if p.node != e.Self {
-		e.Send(p.node, env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: s.id, Key: key})
+		e.Send(p.node, env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: s.id, Key: key,
+			Flags: sloppyFlag(e, s.wantsSloppy)})
 		return
 	}
 	e.Do(&replica.Work{Kind: replica.WorkRead, For: env.ForScan, ID: s.id, Part: s.op.Part,

@@ -65,7 +65,7 @@ const (
 func (s *scanOp) repairLevel(e *env.Env) (_ ring.Level, awaitsRepair bool) {
 	owners := len(e.Place.Owners(s.op.Part))
 	need, _ := s.op.Level.Need(owners)
-	awaitsRepair = need > 1 && !s.op.Sloppy && !e.Off.ReadRepair
+	awaitsRepair = need > 1 && !s.wantsSloppy && !e.Off.ReadRepair
 	if need > owners/2 {
 		return ring.Quorum, awaitsRepair
 	}

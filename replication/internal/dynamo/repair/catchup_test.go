@@ -1,6 +1,7 @@
 package repair_test
 
 import (
+	"bytes"
 	"fmt"
 	"strings"
 	"testing"
@@ -125,5 +126,96 @@ func TestOwnerThatIsInSyncCanBeAwaitedAgain(t *testing.T) {
 	s.RunFor(time.Minute)
 	if !catchUp.ReadsCount(5) {
 		t.Fatal("equal trees do not end the wait")
+	}
+}
+
+// loseDiskBesideDownOwner leaves the only copy of k0 on an owner that is down. Of the other two
+// owners, one has missed the write, and one has lost its disk.
+func loseDiskBesideDownOwner(t *testing.T, nodes int) (s *sim.Cluster, wiped, down, stale *sim.Node) {
+	s = sim.ChangingCluster(t, nodes, 3)
+	s.RunFor(5 * time.Second)
+	owners, _ := s.Owners("k0")
+	wiped, down, stale = owners[0], owners[1], owners[2]
+	stale.Crash()
+	if _, err := s.Put(wiped, "k0", "v", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	wiped.Crash()
+	down.Crash()
+	wiped.Disk = s.NewDisk()
+	wiped.Start()
+	s.RunFor(30 * time.Second) // the node takes both peers for down, and knows no later topology
+	stale.Start()
+	return s, wiped, down, stale
+}
+
+// readAndScan returns how many of a read and a scan of k0 fail, and how many miss the key.
+func readAndScan(s *sim.Cluster, n *sim.Node, isSloppy bool) (failed, missed int) {
+	for _, op := range []wire.Op{{Kind: wire.KindRead, Key: []byte("k0")},
+		{Kind: wire.KindPage, Part: ring.PartitionOf([]byte("k0"))}} {
+		op.Strict, op.Sloppy = !isSloppy, isSloppy
+		if body, err := s.CallRaw(n, &op); err != nil {
+			failed++
+		} else if !bytes.Contains(body, []byte("\x01v")) {
+			missed++
+		}
+	}
+	return failed, missed
+}
+
+func TestEmptyDiskAwaitsAnOwnerThatIsDown(t *testing.T) {
+	for _, nodes := range []int{3, 5} {
+		s, wiped, down, stale := loseDiskBesideDownOwner(t, nodes)
+		for pause := time.Millisecond; pause < 30*time.Second; pause *= 2 {
+			s.RunFor(pause)
+			for _, n := range []*sim.Node{wiped, stale} {
+				if _, missed := readAndScan(s, n, false); missed > 0 {
+					t.Fatalf("%s of %d nodes denies an acknowledged key", n.ID, nodes)
+				}
+			}
+		}
+		for _, n := range []*sim.Node{wiped, stale} {
+			if failed, _ := readAndScan(s, n, true); failed > 0 {
+				t.Errorf("%d sloppy requests fail at %s of %d nodes", failed, n.ID, nodes)
+			}
+		}
+
+		down.Start()
+		s.RunFor(5 * time.Second)
+		if failed, missed := readAndScan(s, wiped, false); failed+missed > 0 {
+			t.Errorf("with all %d nodes, %d requests fail, and %d miss the key", nodes, failed, missed)
+		}
+	}
+}
+
+func TestEmptyDiskDoesNotAwaitADeadOwner(t *testing.T) {
+	s, wiped, down, stale := loseDiskBesideDownOwner(t, 3)
+	down.Lost = true
+	s.RunFor(30 * time.Second)
+	if _, err := s.Recover(stale, ring.Change{Lost: []ring.NodeID{down.ID}, AcceptLoss: true}); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(5 * time.Second)
+	if failed, _ := readAndScan(s, wiped, false); failed > 0 {
+		t.Errorf("%d requests fail", failed)
+	}
+}
+
+// With one or two replicas, a lost disk has no third owner to wait for.
+func TestEmptyDiskServesWithFewReplicas(t *testing.T) {
+	for _, replicas := range []int{1, 2} {
+		s := sim.ChangingCluster(t, 2, replicas)
+		s.RunFor(5 * time.Second)
+		owners, _ := s.Owners("k0")
+		if _, err := s.Put(owners[0], "k0", "v", ring.Quorum, true); err != nil {
+			t.Fatal(err)
+		}
+		owners[0].Crash()
+		owners[0].Disk = s.NewDisk()
+		owners[0].Start()
+		s.RunFor(20 * time.Second)
+		if failed, missed := readAndScan(s, owners[0], false); failed > 0 || replicas == 2 && missed > 0 {
+			t.Errorf("with %d replicas, %d requests fail, and %d miss the key", replicas, failed, missed)
+		}
 	}
 }

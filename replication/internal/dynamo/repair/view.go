@@ -14,20 +14,25 @@ import (
 
 // CatchingUp implements env.RepairState. It returns the partitions for which the reads of this node
 // do not count toward a quorum, because it still awaits the data of other replicas; see [CatchUp].
-// It runs after every step of the control shard.
-func (s *Services) CatchingUp() (parts ring.PartitionSet) {
-	isDown := func(m ring.Member) bool { return s.env.Liveness(m.ID) == gossip.Down }
+// The second result is for sloppy quorums. It runs after every step of the control shard.
+func (s *Services) CatchingUp() (parts, sloppy ring.PartitionSet) {
+	isDown := func(m ring.Member) bool {
+		return m.State == ring.Lost || s.env.Liveness(m.ID) == gossip.Down
+	}
 	// While a replica is awaited, local reads can count only if that replica is down. If no node is
 	// down, the cached set of all awaited partitions is therefore the result.
 	if len(s.CatchUp.awaited) == 0 || !slices.ContainsFunc(s.env.Place.Members, isDown) {
-		return s.CatchUp.awaitedPartitions()
+		return s.CatchUp.awaitedPartitions(), s.CatchUp.awaitedPartitions()
 	}
 	for part := range s.CatchUp.awaited {
 		if !s.CatchUp.ReadsCount(part) {
 			parts.Flip(int(part))
 		}
+		if !s.CatchUp.SloppyReadsCount(part) {
+			sloppy.Flip(int(part))
+		}
 	}
-	return parts
+	return parts, sloppy
 }
 
 // DescribePeer implements env.RepairState. It adds whether [Backoff] limits the repair traffic to a
@@ -50,7 +55,12 @@ type Proxy struct {
 func (s *Services) Proxy(e *env.Env) *Proxy { return &Proxy{e, s} }
 
 // ReadsCount is CatchUp.ReadsCount.
-func (p *Proxy) ReadsCount(part ring.Partition) bool { return !p.env.IsCatchingUp(part) }
+func (p *Proxy) ReadsCount(part ring.Partition) bool { return !p.env.IsCatchingUp(part, false) }
+
+// SloppyReadsCount is CatchUp.SloppyReadsCount.
+func (p *Proxy) SloppyReadsCount(part ring.Partition) bool {
+	return !p.env.IsCatchingUp(part, true)
+}
 
 // NoteWriteAck is Backoff.NoteWriteAck for the response to a client's write. Such a response
 // matters only if it is a success from a peer whose repair traffic is limited.

@@ -53,6 +53,7 @@ type Env struct {
 	// StartedEmpty is set from a start with an empty disk until the node has received its data from
 	// its peers and the topology records the disk, even across restarts. repair.CatchUp clears it.
 	StartedEmpty bool
+	HeardVersion uint64 // latest topology version that this node has had to ask a peer for
 
 	resignations map[ring.Partition]resignation
 

@@ -63,6 +63,9 @@ type CatchUp interface {
 	// ReadsCount is false if a local read may miss acknowledged writes. A mode must then not rely
 	// on it.
 	ReadsCount(part ring.Partition) bool
+	// SloppyReadsCount is ReadsCount for a sloppy quorum, which does not wait for an owner that is
+	// down.
+	SloppyReadsCount(part ring.Partition) bool
 }
 
 // Backoff limits repair traffic by the responses to all writes. See repair.Backoff.

@@ -45,6 +45,8 @@ type viewKey struct {
 	clockRound time.Duration // see Clocks.round
 	catchingUp ring.PartitionSet
 	slow       verdict.Evidence
+
+	catchingUpForSloppy ring.PartitionSet
 }
 
 // PublishedTopology returns the topology of the latest View. It is safe for concurrent use.
@@ -71,8 +73,9 @@ type PeerState struct {
 
 // RepairState is the part of a View that package repair contributes.
 type RepairState interface {
-	// CatchingUp returns the partitions whose local reads do not count toward a quorum.
-	CatchingUp() ring.PartitionSet
+	// CatchingUp returns the partitions whose local reads do not count toward a quorum, and
+	// those in which they do not even count toward a sloppy one.
+	CatchingUp() (parts, sloppy ring.PartitionSet)
 	// DescribePeer sets LimitsRepair and Unverified.
 	DescribePeer(id ring.NodeID, s PeerState) PeerState
 }
@@ -84,8 +87,8 @@ func (e *Env) Publish(r RepairState) (isNewTopology bool) {
 	e.slow = e.shared.detector.Slow(e.Now.Since)
 	key := viewKey{version: e.Known.Version, topology: e.Topology, place: e.Place,
 		rules: e.Replica.Rules(), stored: e.Stored, mark: e.Mark, ready: e.Ready,
-		clockRound: e.Clocks.round, catchingUp: r.CatchingUp(),
-		slow: e.slow}
+		clockRound: e.Clocks.round, slow: e.slow}
+	key.catchingUp, key.catchingUpForSloppy = r.CatchingUp()
 	links, hasNewLinks := e.linksToPublish(old.links, r)
 	if key == old.viewKey && !hasNewLinks && !e.Clocks.hasNewReading {
 		return false
@@ -206,4 +209,9 @@ func (e *Env) policy(key []byte) version.Policy { return e.Replica.PolicyUnder(e
 
 // IsCatchingUp reports whether, in the shard's View, local reads of a partition do not count toward
 // a quorum.
-func (e *Env) IsCatchingUp(part ring.Partition) bool { return e.view.catchingUp.Has(int(part)) }
+func (e *Env) IsCatchingUp(part ring.Partition, isSloppy bool) bool {
+	if isSloppy {
+		return e.view.catchingUpForSloppy.Has(int(part))
+	}
+	return e.view.catchingUp.Has(int(part))
+}
