@@ -285,13 +285,16 @@ func TestRelayStopsIfTooFewDisksHaveSpace(t *testing.T) {
 		n.Disk.LimitFreeSpace(0)
 	}
 	for _, c := range []struct {
-		fill  *sim.Node
-		level ring.Level
-		want  error
-	}{{relay, ring.Quorum, nil}, {others[1], ring.Quorum, lsm.ErrDiskFull}, {relay, ring.One, nil}} {
+		fill     *sim.Node
+		level    ring.Level
+		isSloppy bool
+		want     error
+	}{{relay, ring.Quorum, false, lsm.ErrDiskFull}, {relay, ring.Quorum, true, nil},
+		{others[1], ring.Quorum, true, lsm.ErrDiskFull}, {relay, ring.One, false, nil}} {
 		c.fill.Disk.LimitFreeSpace(0)
 		s.RunFor(2 * env.DiskReportInterval)
-		if _, err := s.Put(relay, "k", "v", c.level, false); !errors.Is(err, c.want) {
+		op := wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("v"), Level: c.level, Sloppy: c.isSloppy}
+		if _, err := s.Call(relay, &op); !errors.Is(err, c.want) {
 			t.Errorf("at %v: got %v, want %v", c.level, err, c.want)
 		}
 	}

@@ -78,7 +78,7 @@ func writeAfterOutage(t *testing.T, seed uint64) error {
 		s.Until(t, "the responses", func() bool { return pending == 0 })
 		return acknowledged
 	}
-	put := wire.Op{Kind: wire.KindWrite, Value: []byte("old")}
+	put := wire.Op{Kind: wire.KindWrite, Value: []byte("old"), Sloppy: true}
 	if len(others) == 0 {
 		put.Level = ring.One
 	}

@@ -139,6 +139,7 @@ func TestHintsSurviveLoss(t *testing.T) {
 // one.
 func TestHandoffKeepsNewerWrite(t *testing.T) {
 	s := sim.QuietCluster(t, 5, env.Switches{Trees: true})
+	s.MakeSloppy(t)
 	owners, others := s.Owners("k")
 	owners[0].Crash()
 	owners[1].Crash()
@@ -179,7 +180,7 @@ func TestFallbackDoesNotSupersedeHandedOffWrite(t *testing.T) {
 	write := func(value string) {
 		t.Helper()
 		op := wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte(value), HasContext: true,
-			Context: context}
+			Context: context, Sloppy: true}
 		if _, err := s.Call(others[0], &op); err != nil {
 			t.Fatal(err)
 		}
