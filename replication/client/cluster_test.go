@@ -106,7 +106,7 @@ func servesAll(ring []byte) func(op wire.Op) []byte {
 		case wire.KindRead:
 			return wire.AppendReadResponse(nil, &op, &version.Object{}, 0, 1, nil)
 		}
-		written := wire.AppendWriteResponse(nil, nil, 1, 1, op.Key, nil)
+		written := wire.AppendWriteResponse(nil, version.Context{}, 1, 1, op.Key, nil)
 		if op.Ceiling != 0 {
 			return sender.AppendClock(written, time.Now().UnixMilli())
 		}

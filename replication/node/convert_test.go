@@ -91,7 +91,7 @@ func (g *converter) writeEnding() {
 	}
 	there := o.ValuesAt(int64(g.now))
 	seen := g.rng.IntN(len(there) + 1)
-	_, err = g.node.Store().Replace(g.t.Context(), w, version.AppendSeen(nil, w.Key, there[:seen]), int64(g.now),
+	_, err = g.node.Store().Replace(g.t.Context(), w, version.AppendSeen(nil, w.Key, there[:seen], false), int64(g.now),
 		lsm.Sync)
 	if err != nil {
 		g.t.Fatal(err)

@@ -204,6 +204,12 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 	if op.Kind == wire.KindBatch {
 		return wire.AppendBatchResponse(dst, nil), tooLate(err)
 	}
+
+	// The context covers the written value alone, because the client has not read its siblings.
+	own := writes[0].Values().Siblings
+	if len(has.Siblings) > len(own) {
+		return wire.AppendWritten(dst, version.AppendSeen(nil, op.Key, own, true), nil), tooLate(err)
+	}
 	return n.appendWritten(dst, op.Key, has.Siblings), tooLate(err)
 }
 

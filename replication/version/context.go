@@ -25,6 +25,12 @@ import (
 // write anyway.
 const contextFormat = 1
 
+// unreadFormat is the context of a write that has left siblings; see [Context]. It needs
+// ring.HasNewFeatures. After the stamp, it has:
+//
+//	n uvarint | n × (index of the actor in the clock, seq)
+const unreadFormat = 4
+
 // ContextError reports an invalid causal context. The CLI, including released versions, selects a
 // hint by the prefix of the message.
 type ContextError struct{ Reason string }
@@ -40,9 +46,27 @@ func EncodeContext(c Clock, newest Stamp, cluster uint64, key []byte) []byte {
 
 // AppendContext is like [EncodeContext], but appends the context to dst.
 func AppendContext(dst []byte, c Clock, newest Stamp, cluster uint64, key []byte) []byte {
-	b := appendClock(append(dst, contextFormat), c.Writes()) // without the markers
+	return Context{Clock: c}.AppendTo(dst, newest, cluster, key)
+}
+
+// AppendTo appends the encoding of the context.
+func (c Context) AppendTo(dst []byte, newest Stamp, cluster uint64, key []byte) []byte {
+	b := appendClock(append(dst, contextFormat), c.Clock.Writes()) // without the markers
 	b = binary.AppendUvarint(b, uint64(newest))
+	if len(c.Unread) > 0 {
+		b[len(dst)] = unreadFormat
+		b = binary.AppendUvarint(b, uint64(len(c.Unread)))
+	}
+	for _, d := range c.Unread {
+		b = binary.AppendUvarint(b, uint64(c.Clock.indexOf(d.Actor)))
+		b = binary.AppendUvarint(b, d.Seq)
+	}
 	return binary.LittleEndian.AppendUint64(b, contextSum(b[len(dst):], cluster, key))
+}
+
+// HasUnread reports whether an encoded context comes from a write that has left siblings.
+func HasUnread(context []byte) bool {
+	return len(context) > 0 && (context[0] == unreadFormat || hasUnreadMark(context))
 }
 
 func contextSum(b []byte, cluster uint64, key []byte) uint64 {
@@ -53,35 +77,68 @@ func contextSum(b []byte, cluster uint64, key []byte) uint64 {
 	return d.Sum64()
 }
 
-// DecodeContext decodes a context that [EncodeContext] returned for the same cluster and key. A
-// valid context from a standalone node decodes as an empty clock.
-func DecodeContext(b []byte, cluster uint64, key []byte) (c Clock, newest Stamp, err error) {
-	if len(b) > 0 && b[0] == seenFormat {
+// DecodeContext decodes the context of a read, which is a clock; see [ParseContext].
+func DecodeContext(b []byte, cluster uint64, key []byte) (Clock, Stamp, error) {
+	c, newest, err := ParseContext(b, cluster, key)
+	return c.Clock, newest, err
+}
+
+// errEmptyContext refuses an empty context, which a client must not mistake for none.
+var errEmptyContext = &ContextError{"empty; pass the context of a read, which a missing key has " +
+	"too, or no context to replace all values"}
+
+// ParseContext decodes a context that was issued for the same cluster and key. A valid context from
+// a standalone node decodes as an empty one.
+func ParseContext(b []byte, cluster uint64, key []byte) (c Context, newest Stamp, err error) {
+	if len(b) == 0 || b[0] == seenFormat {
 		_, err := DecodeSeen(b, key)
-		return nil, 0, err
+		return c, 0, err
 	}
 	if len(b) < 11 { // the format, an empty clock and the stamp take 1 byte each, the checksum 8
-		return nil, 0, &ContextError{fmt.Sprintf("too short (%d bytes)", len(b))}
+		return c, 0, &ContextError{fmt.Sprintf("too short (%d bytes)", len(b))}
 	}
 
 	body := b[:len(b)-8]
 	if binary.LittleEndian.Uint64(b[len(body):]) != contextSum(body, cluster, key) {
-		return nil, 0, &ContextError{"checksum mismatch; the context is truncated, was modified, " +
+		return c, 0, &ContextError{"checksum mismatch; the context is truncated, was modified, " +
 			"or belongs to another key or cluster"}
 	}
 
 	d := fields.Decoder{Rest: body}
-	if d.Byte() != contextFormat {
+	format := d.Byte()
+	if format != contextFormat && format != unreadFormat {
 		d.Fail("unknown format")
 	}
 
-	c = (*Arena)(nil).decodeClock(&d)
+	c.Clock = (*Arena)(nil).decodeClock(&d)
 	newest = Stamp(d.Uvarint())
+	if format == unreadFormat {
+		c.Unread = decodeUnread(&d, c.Clock.Writes())
+	}
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
 	}
 	if d.Reason != "" {
-		return nil, 0, &ContextError{d.Reason}
+		return Context{}, 0, &ContextError{d.Reason}
 	}
 	return c, newest, nil
+}
+
+func decodeUnread(d *fields.Decoder, c Clock) (unread []Dot) {
+	n := d.Uvarint()
+	if n == 0 || n > MaxMergedSiblings {
+		d.Fail("invalid number of siblings")
+	}
+	for i := 0; d.Reason == "" && i < int(n); i++ {
+		at, seq := d.Uvarint(), d.Uvarint()
+		if at >= uint64(len(c)) || seq == 0 || seq > c[at].Seq {
+			d.Fail("sibling that the clock does not cover")
+			break
+		}
+		unread = append(unread, Dot{c[at].Actor, seq})
+		if i > 0 && compareDots(unread[i-1], unread[i]) >= 0 {
+			d.Fail("siblings out of order")
+		}
+	}
+	return unread
 }

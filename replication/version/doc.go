@@ -10,7 +10,8 @@
 //	merged := version.Merge(local, remote, version.KeepSiblings)
 //
 // A causal context is an encoded clock that a read returns to the client. A write that carries the
-// context replaces exactly the values that the client read. See [EncodeContext].
+// context replaces exactly the values that the client read. A write returns a context too, which
+// leaves out the siblings that its client has not read. See [Context].
 //
 // The package is deterministic. It performs no I/O, and uses no system clock and no randomness.
 // Values may be read concurrently as long as no goroutine modifies them. Decoding invalid bytes

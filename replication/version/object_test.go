@@ -76,7 +76,7 @@ func TestObjectGolden(t *testing.T) {
 // key. A cluster treats it as an empty context.
 func TestStandaloneContext(t *testing.T) {
 	v, key := Sibling{Value: []byte("v")}, []byte("k")
-	context := AppendSeen(nil, key, []Sibling{v})
+	context := AppendSeen(nil, key, []Sibling{v}, false)
 	seen, err := DecodeSeen(context, key)
 	if err != nil || !seen.Covers(&v) || seen.Covers(&Sibling{Value: v.Value, Expires: 1}) {
 		t.Errorf("%x: %v, %v", context, seen, err)
@@ -294,7 +294,7 @@ func FuzzDecodeObject(f *testing.F) {
 func FuzzDecodeContext(f *testing.F) {
 	f.Add(EncodeContext(nil, 0, 1, nil))
 	f.Add(EncodeContext(Clock{{MakeActor(1, 2), 3}}, 9, 1, nil))
-	f.Add(AppendSeen(nil, nil, []Sibling{{Value: []byte("v")}, {Expires: 1}}))
+	f.Add(AppendSeen(nil, nil, []Sibling{{Value: []byte("v")}, {Expires: 1}}, true))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		encoded, seen, err := []byte(nil), Seen(nil), error(nil)
 		if seen, err = DecodeSeen(b, nil); err == nil {
@@ -303,8 +303,8 @@ func FuzzDecodeContext(f *testing.F) {
 				encoded = binary.LittleEndian.AppendUint64(encoded, hash)
 			}
 			encoded = binary.LittleEndian.AppendUint64(encoded, contextSum(encoded, 0, nil))
-		} else if c, s, notAny := DecodeContext(b, 1, nil); notAny == nil {
-			encoded, err = EncodeContext(c, s, 1, nil), nil
+		} else if c, s, notAny := ParseContext(b, 1, nil); notAny == nil {
+			encoded, err = c.AppendTo(nil, s, 1, nil), nil
 		}
 		if err == nil && !bytes.Equal(encoded, b) {
 			t.Errorf("%x is accepted, and encoded otherwise", b)

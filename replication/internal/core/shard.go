@@ -246,9 +246,7 @@ func (s *Shard) workDone(w *replica.Work) {
 
 // deliver passes the result of a Work to the subsystem that requested it.
 func (s *Shard) deliver(w *replica.Work) {
-	// A write that is refused because of its ceiling (see package sender) is no failure of the
-	// store.
-	if _, isRefusal := w.Result.Err.(*replica.CeilingError); w.Result.Err != nil && !isRefusal {
+	if w.Result.Err != nil && !replica.IsRefusal(w.Result.Err) {
 		s.Env.Counts.StoreErrors++
 	}
 	if handle := s.router.work[w.For]; handle != nil {

@@ -32,6 +32,7 @@ type Target struct {
 	// needed only then, or while the call is in doubt.
 	TakesAttempts  bool
 	IsLinearizable bool // the key is in a linearizable bucket
+	HasNewFeatures bool // see ring.HasNewFeatures
 	// SharedBytes is the size of the rest of a multi-key request that contains the attempt, or 0.
 	SharedBytes int
 	Peer        *Peer
@@ -81,6 +82,9 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 	switch c.method {
 	case bounded:
 		c.write.Prepare(&sent, to.SharedBytes, &to.Peer.Clock, now)
+		if to.HasNewFeatures {
+			sent.FirstSent = c.write.FirstSent(&to.Peer.Clock)
+		}
 	case tracked:
 		// An inquiry keeps the ID and the ticket of the attempt that it asks about.
 		if a := &c.attempt; !a.IsInquiry {

@@ -39,6 +39,7 @@ type Write struct {
 	doublings      uint8         // of baseMargin
 	isShared       bool          // the last attempt was part of a multi-key request
 	sent, margin   time.Duration // of the last attempt
+	firstSent      time.Duration // of the first attempt that may have been applied
 }
 
 // Prepare sets the floor and the ceiling of op for the next attempt, which goes to a node with the
@@ -47,11 +48,18 @@ func (w *Write) Prepare(op *wire.Op, sharedBytes int, clock *Clock, now time.Dur
 	size := ValueBytes(op) + sharedBytes
 	w.isShared = sharedBytes > 0
 	w.sent = now
+	if !w.isInDoubt() {
+		w.firstSent = now
+	}
 	w.margin = baseMargin<<w.doublings + time.Duration(size)*marginPerByte
 	w.ceiling = max(clock.at(now), w.floor, w.needed) + uint64(w.margin.Milliseconds())
 	op.Floor = w.floor
 	op.Ceiling = w.ceiling
 }
+
+// FirstSent returns wire.Op.FirstSent for the next attempt, which goes to a node with the given
+// clock. It is computed anew each time, because a refusal may have corrected the estimate.
+func (w *Write) FirstSent(clock *Clock) uint64 { return min(clock.at(w.firstSent), w.floor) }
 
 // ValueBytes returns the size of the values that op writes.
 func ValueBytes(op *wire.Op) int {

@@ -24,6 +24,8 @@
 //   - A repeat has a floor: the highest ceiling of the abandoned attempts. Its timestamp exceeds
 //     the floor, and its causal context is unchanged. In a siblings bucket it also leaves a marker
 //     that voids those attempts; see package version.
+//   - A repeat carries the time of the first attempt. If its key has been deleted since, the delete
+//     may have removed that attempt. The repeat is then refused, and the outcome is unknown.
 //   - The sender repeats only after the margin has passed, and then ignores earlier attempts.
 //
 // With any clocks, an abandoned attempt can then neither replace nor outrank the repeat, or a write

@@ -149,8 +149,9 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 	x := &issuedWrite{key: key, made: k.sim.Net.Now(), place: n.Core.Shards[w.Shard].Env.Place,
 		tombstone: one.Tombstone, value: string(one.Value), stamp: one.Result.Object.MaxStamp(),
 		expires: one.Expires, fromDeadNode: n.Lost, hintTargets: map[ring.NodeID][]uint32{}}
+	known := old.Clock.Merge(one.Seen).Merge(one.Object.Clock)
 	for _, d := range one.Result.Object.Clock {
-		if d.Actor.Node() == n.ID.Number() && !old.Clock.Covers(d) && !one.Seen.Covers(d) {
+		if d.Actor.Node() == n.ID.Number() && !known.Covers(d) {
 			x.dot = d
 		}
 	}
@@ -168,9 +169,9 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 
 	// A write supersedes what its causal context covers. A blind write also supersedes everything
 	// that its coordinator stored for the key.
-	seen := one.Seen
+	seen := version.Context{Clock: one.Seen, Unread: one.Unread}
 	if w.Blind {
-		seen = old.Clock.Merge(seen)
+		seen.Clock = old.Clock.Merge(seen.Clock)
 	}
 
 	for _, before := range k.writes[key] {

@@ -72,6 +72,7 @@ func (c *goCall) attempt() {
 
 	to := sender.Target{Addr: string(id), TakesAttempts: true, Peer: c.peers[id],
 		Tickets: &c.tickets, IsLinearizable: strings.HasPrefix(string(c.op.Key), ring.Atomic+"/")}
+	to.HasNewFeatures = c.node.Up && ring.HasNewFeatures(c.node.Core.Env.Level())
 	sent := c.call.Prepare(&c.op, to, now)
 	isOver := false
 	check := s.responseCheck(c.node, c.deadline) // the node must respond only once, and in time

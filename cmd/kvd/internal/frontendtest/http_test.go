@@ -48,8 +48,7 @@ func TestETagOfAWriteCoversNoUnseenSibling(t *testing.T) {
 		write := func(method, value, ifMatch string, isOnlyValue bool) string {
 			t.Helper()
 			r := f.callHTTP(t, method, key+"?w="+level, value, ifMatch)
-			if r.status != http.StatusNoContent || r.etag == "" || r.hasSiblings == isOnlyValue ||
-				r.hasSiblings && r.etag != ifMatch {
+			if r.status != http.StatusNoContent || r.etag == "" || r.hasSiblings == isOnlyValue {
 				t.Fatalf("%s %s %q: %+v", method, key, value, r)
 			}
 			return r.etag
@@ -64,7 +63,13 @@ func TestETagOfAWriteCoversNoUnseenSibling(t *testing.T) {
 		}
 		isLWW := strings.HasPrefix(key, "/"+lwwBucket)
 		write("DELETE", "", empty, isLWW)
-		write("PUT", "eggs", empty, isLWW)
+		tag = write("PUT", "ham", empty, isLWW)
+		tag = write("PUT", "jam", tag, isLWW)
+		tag = write("DELETE", "", tag, isLWW)
+		if r := read(); !isLWW && r.body != "milk" {
+			t.Fatalf("%s should have only the value that was never read: %+v", key, r)
+		}
+		write("PUT", "eggs", tag, isLWW)
 		tag = write("PUT", "eggs milk", read().etag, true)
 		write("DELETE", "", tag, true)
 	}
@@ -80,6 +85,20 @@ func TestETagOfAWriteCoversNoUnseenSibling(t *testing.T) {
 	check(t, f, "/cart", "QUORUM")
 }
 
+func TestEmptyIfMatchReplacesNothing(t *testing.T) {
+	t.Parallel()
+	f := startFrontEnds(t, frontend.Options{Store: frontend.Standalone(storetest.Node(t))})
+	defer f.close()
+	f.callHTTP(t, "PUT", "/cart", "milk", "")
+	for _, empty := range []string{" ", `""`, `W/""`, ","} {
+		for _, method := range []string{"PUT", "DELETE"} {
+			if r := f.callHTTP(t, method, "/cart", "", empty); r.status != http.StatusBadRequest {
+				t.Errorf("%s with If-Match %q: %+v", method, empty, r)
+			}
+		}
+	}
+}
+
 func TestClientThatNeverReadsKeepsWritingAfterAConflict(t *testing.T) {
 	t.Parallel()
 	f := startFrontEnds(t, frontend.Options{Store: frontend.Standalone(storetest.Node(t))})
@@ -90,12 +109,13 @@ func TestClientThatNeverReadsKeepsWritingAfterAConflict(t *testing.T) {
 		f.callHTTP(t, "PUT", key, "of another client", tag)
 		for i := range writes {
 			r := f.callHTTP(t, "PUT", key, fmt.Sprint(value, i), tag)
-			if r.status != http.StatusNoContent || r.etag == "" || i == 0 && !r.hasSiblings {
+			if r.status != http.StatusNoContent || r.etag == "" || !r.hasSiblings {
 				t.Fatalf("write %d of %d bytes: %+v", i, size, r)
 			}
 			tag = r.etag
 		}
-		if r := f.callHTTP(t, "GET", key, "", ""); r.body != fmt.Sprint(value, writes-1) {
+		if r := f.callHTTP(t, "GET", key, "", ""); strings.Count(r.body, `"value"`) != 2 ||
+			!strings.Contains(r.body, fmt.Sprint(value, writes-1)) || !strings.Contains(r.body, "of another client") {
 			t.Errorf("%s has the status %d and the value %.50q", key, r.status, r.body)
 		}
 	}

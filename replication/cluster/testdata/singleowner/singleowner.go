@@ -126,8 +126,8 @@ func (m *mode) workDone(w *replica.Work) {
 		op := &wire.Op{Kind: wire.KindRead, Key: w.Key}
 		msg.Body = wire.AppendReadResponse(nil, op, o, e.Now.WallMillis, e.Config.Cluster, nodes)
 	case w.Result.Durable:
-		msg.Body = wire.AppendWriteResponse(nil, o.Clock, o.MaxStamp(), e.Config.Cluster, w.Key,
-			nodes)
+		msg.Body = wire.AppendWriteResponse(nil, version.Context{Clock: o.Clock}, o.MaxStamp(),
+			e.Config.Cluster, w.Key, nodes)
 	default: // the write is visible; workDone is called again when it is durable
 		return
 	}

@@ -75,6 +75,7 @@ func (p *putOp) applyStampBounds(e *env.Env, x *replica.Work) {
 		return
 	}
 	x.Newest = max(x.Newest, p.floor())
+	x.FirstSent = p.op.FirstSent
 
 	// In a bucket that keeps siblings, an abandoned attempt would survive beside its repeat. The
 	// repeat therefore adds a marker to its causal context. That is a clock entry which identifies

@@ -34,6 +34,7 @@ func (w *manualWrite) prepare(n *sim.Node) *sender.Clock {
 	clock := new(sender.Clock)
 	clock.Assume(fixture.WallMillis+n.Clock.Milliseconds(), 0)
 	w.state.Prepare(&w.op, 0, clock, w.s.Net.Now())
+	w.op.FirstSent = w.state.FirstSent(clock)
 	return clock
 }
 

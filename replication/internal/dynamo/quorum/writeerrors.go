@@ -31,6 +31,13 @@ func (p *putOp) refuseAsUnavailable(e *env.Env) {
 	p.refuse(e, &wire.UnavailableError{Need: p.need})
 }
 
+// refuseRepeat responds to a repeated write (attempt.go) that the state of its key forbids. The
+// other owners would find the same, so forwarding would not help.
+func (p *putOp) refuseRepeat(e *env.Env, err error) {
+	e.Counts.InDoubt++
+	p.refuse(e, err)
+}
+
 // localWriteFailed handles a local write that the store has not applied. Depending on the error, it
 // begins again, forwards the request to another owner, or responds.
 func (p *putOp) localWriteFailed(e *env.Env, err error) {
@@ -47,12 +54,12 @@ func (p *putOp) localWriteFailed(e *env.Env, err error) {
 		p.ceilingExceeded(e, above.Found)
 		return
 	}
-	if err == replica.ErrTooManyMarkers {
-		// The key's clock has no room for another marker, with which a repeated write cancels its
-		// earlier attempts (attempt.go). The other owners have about as many markers, so forwarding
-		// would not help.
-		e.Counts.InDoubt++
-		p.refuse(e, err)
+	if err == replica.ErrContextAhead {
+		p.fetch(e)
+		return
+	}
+	if err == replica.ErrTooManyMarkers || err == replica.ErrDeletedMeanwhile {
+		p.refuseRepeat(e, err)
 		return
 	}
 

@@ -9,6 +9,7 @@ import (
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -66,7 +67,7 @@ func (p *putOp) hasLostPendingTargets(e *env.Env) bool {
 func (p *putOp) linger() {
 	p.scratch.Release()
 	p.object = nil
-	p.seen = nil
+	p.seen = version.Context{}
 	p.scratch = nil
 	p.findings = nil
 	p.second = nil

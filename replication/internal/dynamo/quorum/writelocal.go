@@ -3,6 +3,8 @@ package quorum
 import (
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
 )
 
 // This file builds the local write of a putOp (write.go), and keeps its result. The coordinator
@@ -15,8 +17,13 @@ func (p *putOp) startLocalWrite(e *env.Env, isReplica bool, expires uint64) {
 	op := &p.op
 	w := e.NewWork()
 	*w = replica.Work{Kind: replica.WorkUpdate, For: env.ForPut, ID: p.id, Part: p.part,
-		Key: op.Key, Value: op.Value, Expires: expires, Tombstone: op.Tombstone, Seen: p.seen,
+		Key: op.Key, Value: op.Value, Expires: expires, Tombstone: op.Tombstone,
+		Seen: p.seen.Clock, Unread: p.seen.Unread,
 		Newest: p.newest, Blind: !op.HasContext && p.second == nil, Durability: op.Durability}
+	if p.fetched != nil {
+		w.HasFetched = true
+		w.Object = p.fetched.merged
+	}
 	p.addOthers(e, w) // the further keys of a batch; see batch.go
 	if p.second != nil {
 		p.second.fill(w) // from the findings of the first round; see secondround.go
@@ -51,7 +58,11 @@ func (p *putOp) keepObjects(w *replica.Work) {
 	o, encoded := sentObject(w, 0)
 	p.written = true
 	p.object = encoded
-	p.seen = o.Clock
+	p.seen = p.seen.After(o)
+	if !ring.HasNewFeatures(p.mode.env.Level()) { // version 1.2 decodes only a clock
+		p.seen = version.Context{Clock: o.Clock}
+	}
+	p.fetched = nil
 	p.newest = o.MaxStamp()
 	p.scratch = replica.RetainScratch(w)
 	p.mode.retireMarkers(p.op.Key, o)

@@ -79,9 +79,11 @@ func (c *change) assertUpdated(w, x *Work, s *version.Sibling, newest, ceiling v
 		return // a part of the context is ignored
 	}
 
-	invariants.Assert(descends(c.next.Clock, x.Seen), "an object descends from its causal context")
+	context := version.Context{Clock: x.Seen, Unread: x.Unread}
+	invariants.Assert(len(x.Unread) > 0 || descends(c.next.Clock, x.Seen),
+		"an object descends from its causal context")
 	for _, kept := range c.next.Siblings {
-		invariants.Assert(kept.Dot == s.Dot || !(w.Blind || x.Seen.Covers(kept.Dot)),
+		invariants.Assert(kept.Dot == s.Dot || !(w.Blind || context.Covers(kept.Dot)),
 			"a write replaces every value that it has seen, and a blind write all of them")
 	}
 }

@@ -122,13 +122,15 @@ func (c *change) oldDigest() uint64 {
 	return digestOf(&c.old, c.stored)
 }
 
-// updated returns the object after a write of s with the causal context seen. ok is false if the
-// result would keep an old value, which a stub lacks.
-func (c *change) updated(seen version.Clock, s version.Sibling) (next version.Object, ok bool) {
+// updated returns the object after a write of s with the causal context seen. old is the stored
+// object, or what writeBase has made of it. ok is false if the result would keep an old value,
+// which a stub lacks.
+func (c *change) updated(old version.Object, seen version.Clock,
+	s version.Sibling) (next version.Object, ok bool) {
 	if c.stub != nil {
-		return c.stub.Update(seen, s, c.policy)
+		return version.Stub{Object: old}.Update(seen, s, c.policy)
 	}
-	return c.scratch.arena().Update(c.old, seen, s, c.policy), true
+	return c.scratch.arena().Update(old, seen, s, c.policy), true
 }
 
 // merged returns the object after a merge with other. ok is false if the stub is not sufficient.

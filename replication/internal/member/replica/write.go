@@ -104,7 +104,8 @@ func (wr *writer) update(w *Work) error {
 
 		// Under the key of a commit record, a client may change only a legacy object.
 		if cas.IsCommitKey(c.key) {
-			if !IsLegacy(c.key, c.old) {
+			isForged := len(x.Unread) > 0 && slices.ContainsFunc(seen, isDotOfRecord)
+			if !IsLegacy(c.key, c.old) || isForged {
 				return ErrReservedKey
 			}
 			seen = slices.DeleteFunc(slices.Clone(seen), isDotOfRecord)
@@ -193,7 +194,11 @@ var ErrTooManyMarkers = fmt.Errorf("%w: an attempt of the write was not confirme
 // applyWrite computes the object that results from writing s with causal context seen. The limit on
 // the size of the siblings depends on the number of replicas.
 func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int, w *Work) error {
-	next, ok := c.updated(seen, s)
+	old, seen, err := c.writeBase(seen, w)
+	if err != nil {
+		return err
+	}
+	next, ok := c.updated(old, seen, s)
 	if !ok {
 		return errNeedsValues
 	}

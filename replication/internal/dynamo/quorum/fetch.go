@@ -1,0 +1,134 @@
+package quorum
+
+import (
+	"bytes"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+)
+
+// fetchOp reads one key of a write from the other owners, before the local write. Two kinds of
+// writes depend on what the coordinator may have missed:
+//
+//   - A write whose causal context is ahead of the local object could not replace its client's
+//     previous write; see version.Context. The local write merges what the owners have.
+//   - The repeat of a put must not undo a delete that has followed its first attempt; see
+//     replica.ErrDeletedMeanwhile.
+//
+// A majority has every write that a quorum has acknowledged. A write that can succeed without a
+// majority waits only briefly for it.
+type fetchOp struct {
+	put     *putOp // not registered until all of its keys have been fetched
+	id      uint64
+	key     []byte
+	waiting []ring.NodeID
+	missing int           // further responses that complete a majority
+	limit   time.Duration // until when a write that needs a majority waits for it
+}
+
+// fetchState is the part of a putOp that its fetchOps share.
+type fetchState struct {
+	pending   int            // keys that are still being read
+	merged    version.Object // the responses, if the context has unread siblings
+	isDeleted bool           // an owner has a tombstone from after the first attempt
+}
+
+// fetch reads the keys of the write from the other owners, and then begins it. A delete needs that
+// only for its context.
+func (p *putOp) fetch(e *env.Env) {
+	p.fetched = &fetchState{pending: 1} // held until all reads have been sent
+	if !p.op.Tombstone || len(p.seen.Unread) > 0 {
+		p.fetchKey(e, p.op.Key)
+	}
+	for _, w := range p.op.Others {
+		if !w.Tombstone {
+			p.fetchKey(e, w.Key)
+		}
+	}
+	p.keyFetched(e)
+}
+
+func (p *putOp) fetchKey(e *env.Env, key []byte) {
+	owners := e.Place.Owners(p.part)
+	f := &fetchOp{put: p, id: e.NewID(), key: key, missing: len(owners) / 2}
+	patience := time.Duration(0)
+	for _, id := range owners {
+		if id != e.Self && e.Reachable(id) {
+			f.waiting = append(f.waiting, id)
+			patience = max(patience, e.HedgeDelay(id))
+			e.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: f.id, Key: key})
+		}
+	}
+	if len(f.waiting) == 0 {
+		return
+	}
+
+	halfTime := (e.Now.Since + p.deadline) / 2
+	if p.need > len(owners)/2 && !p.op.Sloppy {
+		f.limit = halfTime
+	}
+	p.fetched.pending++
+	e.Begin(f.id, f)
+	e.WakeAt(f.id, min(e.Now.Since+env.SilentAfter+patience, halfTime))
+}
+
+// ReadAcked implements readWaiter.
+func (f *fetchOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
+	if !slices.Contains(f.waiting, from) {
+		return // a duplicate
+	}
+	f.waiting = env.Without(f.waiting, from)
+
+	p := f.put
+	theirs, err := version.DecodeObject(bytes.Clone(m.Object))
+	if m.Ack == env.AckOK && (err == nil || len(m.Object) == 0) {
+		f.missing--
+	}
+	if len(p.seen.Unread) > 0 {
+		p.fetched.merged = version.Merge(p.fetched.merged, theirs, e.Config.Policy(f.key))
+	}
+	isPut := !p.op.Tombstone || !bytes.Equal(f.key, p.op.Key)
+	if isPut && p.op.FirstSent != 0 && theirs.HasTombstoneAfter(p.op.FirstSent, p.seen) {
+		p.fetched.isDeleted = true
+	}
+
+	if len(f.waiting) == 0 || (f.missing <= 0 && !p.seen.IsAheadOf(p.fetched.merged)) {
+		f.end(e)
+	}
+}
+
+// Wake gives up on the owners that have not responded, unless the write cannot do without them.
+func (f *fetchOp) Wake(e *env.Env) {
+	if f.missing > 0 && e.Now.Since < f.limit {
+		e.WakeAt(f.id, min(e.Now.Since+env.SilentAfter, f.limit))
+		return
+	}
+	f.end(e)
+}
+
+func (f *fetchOp) end(e *env.Env) {
+	e.End(f.id)
+	f.put.keyFetched(e)
+}
+
+// keyFetched begins the write after the last of its keys.
+func (p *putOp) keyFetched(e *env.Env) {
+	p.fetched.pending--
+	if p.fetched.pending > 0 {
+		return
+	}
+	if p.fetched.isDeleted {
+		p.refuseRepeat(e, replica.ErrDeletedMeanwhile)
+		return
+	}
+
+	// The write must get a later timestamp than what it merges, and time has passed.
+	p.newest = max(p.newest, p.fetched.merged.MaxStamp())
+	if ok := p.chooseCeiling(e); ok {
+		p.begin(e)
+	}
+}

@@ -1,0 +1,84 @@
+package version
+
+import "slices"
+
+// Context is a decoded causal context: the writes that the next write of a client replaces. Those
+// are the dots that Clock covers, except for Unread.
+//
+// The context of a read is just a clock. That of a write must cover the write, but not the siblings
+// beside it, which its client has never read. No clock can say that, because an entry also covers
+// the earlier dots of its actor. For example, if the write A:7 leaves the sibling A:5, its context
+// is the clock {A:7} without A:5. Any other dot of that clock has been replaced already, so a
+// context does not grow however often a client passes it on.
+type Context struct {
+	Clock  Clock
+	Unread []Dot // sorted, and covered by Clock
+}
+
+// Covers reports whether a write with the context replaces the write d.
+func (c Context) Covers(d Dot) bool {
+	_, isUnread := slices.BinarySearchFunc(c.Unread, d, compareDots)
+	return c.Clock.Covers(d) && !isUnread
+}
+
+// indexOf returns the position of an actor that the clock has.
+func (c Clock) indexOf(a Actor) int {
+	at, _ := slices.BinarySearchFunc(c, Dot{Actor: a}, compareDots)
+	return at
+}
+
+// IsAheadOf reports whether o cannot record all that the context covers. In the example above, that
+// is so if o has not seen A:5: its clock would claim that A:5 has been replaced if it covered A:7.
+func (c Context) IsAheadOf(o Object) bool {
+	return slices.ContainsFunc(c.Unread, func(d Dot) bool {
+		return !o.Clock.Covers(d) && c.Clock.Covers(Dot{d.Actor, d.Seq + 1})
+	})
+}
+
+// Without returns o without the writes that c covers. If c is ahead of o, the clock of the result
+// stops short of each unread sibling that o has not seen.
+func (o Object) Without(c Context) Object {
+	seen := slices.Clone(c.Clock)
+	for _, d := range c.Unread {
+		if at := c.Clock.indexOf(d.Actor); !o.Clock.Covers(d) {
+			seen[at].Seq = min(seen[at].Seq, d.Seq-1)
+		}
+	}
+	seen = slices.DeleteFunc(seen, func(d Dot) bool { return d.Seq == 0 })
+
+	isCovered := func(s Sibling) bool { return c.Covers(s.Dot) }
+	return Object{o.Clock.Merge(seen), slices.DeleteFunc(slices.Clone(o.Siblings), isCovered)}
+}
+
+// After returns the context of a write that had the context c and has produced o. The write is the
+// sibling with the highest timestamp. The context covers the tombstones of other clients too: they
+// hide no value, and would otherwise pile up.
+func (c Context) After(o Object) Context {
+	next := Context{Clock: o.Clock}
+	own := o.MaxStamp()
+	for _, s := range o.Siblings {
+		if s.Stamp != own && !s.Tombstone && !s.Emptied {
+			next.Unread = append(next.Unread, s.Dot)
+		}
+	}
+	if !c.IsAheadOf(o) {
+		return next
+	}
+
+	// The client's previous write may have survived, so its next write must try again.
+	unseen := slices.DeleteFunc(slices.Clone(c.Unread), o.Clock.Covers)
+	if len(next.Unread)+len(unseen) <= MaxMergedSiblings {
+		next.Clock = o.Clock.Merge(c.Clock)
+		next.Unread = append(next.Unread, unseen...)
+		slices.SortFunc(next.Unread, compareDots)
+	}
+	return next
+}
+
+// HasTombstoneAfter reports whether o has a tombstone that c does not cover, from a later
+// millisecond than the given Unix time.
+func (o Object) HasTombstoneAfter(millis uint64, c Context) bool {
+	return slices.ContainsFunc(o.Siblings, func(s Sibling) bool {
+		return s.Tombstone && uint64(s.Stamp>>16) > millis && !c.Covers(s.Dot)
+	})
+}
