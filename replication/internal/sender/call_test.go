@@ -167,3 +167,21 @@ func TestCallOutlastsItsAbandonedAttempt(t *testing.T) {
 		t.Errorf("the call ends after %v, and its last attempt is valid until %v", now, c.RepeatAt())
 	}
 }
+
+// A node of version 1.2 would reject the time as malformed.
+func TestRepeatCarriesTheTimeOfTheFirstAttempt(t *testing.T) {
+	for hasNewFeatures, want := range map[bool][]uint64{true: {0, 5007, 5007}, false: {0, 0, 0}} {
+		op, now := wire.Op{Kind: wire.KindWrite, Key: []byte("k")}, 7*time.Millisecond
+		c := New(Limits{Deadline: time.Minute}, 1)
+		to := Target{TakesAttempts: true, HasNewFeatures: hasNewFeatures, Peer: new(Peer)}
+		to.Peer.Clock.Assume(5000, 0)
+		for i, first := range want {
+			sent := c.Prepare(&op, to, now)
+			got, err := wire.DecodeOp(sent.Encode())
+			if err != nil || got.FirstSent != first || got.Floor != sent.Floor {
+				t.Errorf("attempt %d is %+v, %v; want the time %d", i, got, err, first)
+			}
+			now = c.Failed(&op, wire.ErrInDoubt, now).At
+		}
+	}
+}
