@@ -70,12 +70,12 @@ func (p *putOp) chooseCeiling(e *env.Env) bool {
 
 // applyStampBounds applies the ceiling and the floor to x, one key of the local write.
 func (p *putOp) applyStampBounds(e *env.Env, x *replica.Work) {
+	x.FirstSent = p.op.FirstSent
 	replica.SetCeiling(x, p.ceiling)
 	if p.op.Floor == 0 {
 		return
 	}
 	x.Newest = max(x.Newest, p.floor())
-	x.FirstSent = p.op.FirstSent
 
 	// In a bucket that keeps siblings, an abandoned attempt would survive beside its repeat. The
 	// repeat therefore adds a marker to its causal context. That is a clock entry which identifies
