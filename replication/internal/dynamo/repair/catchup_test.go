@@ -219,3 +219,26 @@ func TestEmptyDiskServesWithFewReplicas(t *testing.T) {
 		}
 	}
 }
+
+// Two nodes of a new cluster stop as soon as it is bootstrapped, before the topology has the disks
+// of its members. The one that returns has lost nothing, and must not wait for the other.
+func TestRestartAfterTheBootstrapIsNoDiskLoss(t *testing.T) {
+	s := sim.New(t, 1, func(c *sim.Setup) {
+		*c = sim.Setup{Nodes: 3, Replicas: 3, Length: time.Second, Moves: true,
+			Faults: simnet.Faults{Delay: 200 * time.Microsecond}}
+	})
+	a, b, c := s.Nodes[0], s.Nodes[1], s.Nodes[2]
+	for b.Core.Env.Known.Version == 1 {
+		s.RunFor(100 * time.Microsecond)
+	}
+	c.Crash()
+	a.Paused = true
+	s.RunFor(50 * time.Millisecond)
+	b.Crash()
+	a.Resume()
+	b.Start()
+	s.RunFor(30 * time.Second)
+	if _, failed := countUnreadable(s, a, 20); failed > 0 {
+		t.Errorf("%d of 20 reads fail", failed)
+	}
+}
