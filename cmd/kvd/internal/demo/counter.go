@@ -2,7 +2,6 @@ package demo
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strconv"
 	"sync/atomic"
@@ -11,7 +10,6 @@ import (
 	"kvd/cmd/kvd/internal/display"
 	"kvd/replication/client"
 	"kvd/replication/ring"
-	"kvd/replication/wire"
 )
 
 // demoCounter is a counter that clients increment during the load phases. The responses that they
@@ -40,11 +38,10 @@ func (d *demo) countLoop(ctx context.Context, nodes *rotation, pause time.Durati
 		_, err := nodes.next().Add(step, []byte(demoCounterKey), 1, client.WriteOptions{})
 		cancel()
 
-		_, isUnavailable := errors.AsType[*wire.UnavailableError](err)
 		switch {
 		case err == nil:
 			d.counter.confirmed.Add(1)
-		case isUnavailable || errors.Is(err, wire.ErrOverloaded):
+		case isRefusal(err):
 			d.counter.refused.Add(1)
 		default:
 			d.counter.inDoubt.Add(1)

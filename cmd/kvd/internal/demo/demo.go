@@ -39,7 +39,8 @@ func Command(env *cli.Env) *cobra.Command {
   1. Import every file under DIR at W=QUORUM and read it back. By default, the demo
      imports the small source files of the Go installation.
   2. Kill one node while clients read and write, and show that no request fails. Then
-     kill a second one. A watcher follows the writes.
+     kill a second one: a default bucket refuses some requests and is never wrong, and a
+     sloppy bucket accepts every write. A watcher follows the writes.
   3. Restart both nodes, one of them with an empty disk, and wait for repair.
   4. Add a sixth node, then kill another node permanently and replace it.
   5. Overwrite and delete keys, and check that no sibling or deleted value remains.
@@ -128,8 +129,8 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 
 	env.Client = cli.ClientSettings{TLS: filepath.Join(d.temp, "tls"), Timeout: time.Minute}
 	for _, phase := range []func(context.Context) error{
-		d.startNodes, d.load, d.readBack, d.writeThroughFailure, d.restartAndRepair, d.scaleOut,
-		d.overwrite, d.verifyDisks,
+		d.startNodes, d.load, d.readBack, d.writeThroughFailure, d.compareQuorums,
+		d.restartAndRepair, d.scaleOut, d.overwrite, d.verifyDisks,
 	} {
 		err := phase(ctx)
 		if ctx.Err() != nil {

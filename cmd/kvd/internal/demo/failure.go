@@ -33,6 +33,7 @@ type loadResult struct {
 	inDoubt        int // writes with an unknown outcome
 	inDoubtAtKill  int // those of them whose client was using a node when it was killed
 	refused        int // writes that were certainly not applied
+	refusedReads   int // reads that lacked a quorum while two nodes were down
 	fallbackWrites int
 	longest        time.Duration // the slowest request, whatever its outcome
 	written        []writtenPair
@@ -58,8 +59,7 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 	}
 
 	d.say("\nKilled n4 too. Each request now goes to the next running node, as behind a load "+
-		"balancer.\n%s\n  Sloppy quorum: %s writes were stored on a fallback replica.", during,
-		display.Count(int64(during.fallbackWrites)))
+		"balancer.\n%s", during)
 	return d.printMeasurements("failure", during.facts())
 }
 
@@ -96,13 +96,17 @@ func (l *loadResult) share() float64 {
 }
 
 func (l *loadResult) String() string {
+	refusedReads := ""
+	if l.refusedReads > 0 {
+		refusedReads = fmt.Sprintf(", and %d rejected", l.refusedReads)
+	}
 	return fmt.Sprintf("  Writes: %s of %s acknowledged (%.1f%%), %d rejected, %d with an unknown "+
-		"outcome; p50 %s, p99 %s.%s\n  Reads: %s, all correct; p50 %s, p99 %s.\n"+
+		"outcome; p50 %s, p99 %s.%s\n  Reads: %s, all correct%s; p50 %s, p99 %s.\n"+
 		"  Slowest request: %s.", display.Count(int64(len(l.puts))),
 		display.Count(int64(len(l.written))),
 		100*l.share(), l.refused, l.inDoubt, display.Duration(Percentile(l.puts, 50)),
 		display.Duration(Percentile(l.puts, 99)), l.explainInDoubt(),
-		display.Count(int64(len(l.gets))),
+		display.Count(int64(len(l.gets))), refusedReads,
 		display.Duration(Percentile(l.gets, 50)),
 		display.Duration(Percentile(l.gets, 99)), display.Duration(l.longest))
 }
@@ -117,12 +121,12 @@ func (l *loadResult) explainInDoubt() string {
 		"the node that was killed, and so got no response.", l.inDoubtAtKill)
 }
 
-// facts returns the measurements for the JSON output. The share of successful reads is always 1,
-// because a failed read ends the demo.
+// facts returns the measurements for the JSON output.
 func (l *loadResult) facts() map[string]any {
 	return map[string]any{"writes": len(l.written), "acknowledged": len(l.puts),
 		"acknowledged_share": l.share(), "in_doubt": l.inDoubt, "refused": l.refused,
-		"stand_ins": l.fallbackWrites, "reads": len(l.gets), "reads_share": 1.0,
+		"stand_ins": l.fallbackWrites, "reads": len(l.gets),
+		"reads_share":     float64(len(l.gets)) / float64(max(len(l.gets)+l.refusedReads, 1)),
 		"longest_seconds": l.longest.Seconds(),
 		"put_p50_seconds": Percentile(l.puts, 50).Seconds(),
 		"put_p99_seconds": Percentile(l.puts, 99).Seconds(),
@@ -136,7 +140,7 @@ type load struct {
 	pause   time.Duration         // between the rounds of a client
 	through *client.ClusterClient // if nil, each request goes to the next running node
 
-	hasTwoFailures bool // some writes may then lack a quorum
+	hasTwoFailures bool // some requests then lack a quorum
 }
 
 // runLoad runs eight clients and calls disrupt after a third of the load's length. It returns
@@ -163,7 +167,7 @@ func (d *demo) runLoad(ctx context.Context, l load, disrupt func()) (
 	for c := range clients {
 		nodes := d.newRotation(c)
 		nodes.fixed = l.through
-		group.Go(func() error { return d.loadLoop(ctx, c, nodes, l.pause, root, &current) })
+		group.Go(func() error { return d.loadLoop(ctx, c, nodes, l, root, &current) })
 	}
 
 	for c := range counterClients {
@@ -216,15 +220,19 @@ func (l *loadResult) await(ctx context.Context, length time.Duration) {
 }
 
 // loadLoop alternately writes a pair and reads a file until ctx is canceled. A failed write is
-// counted; a read that does not return the file is an error.
-func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, pause time.Duration,
+// counted, and so is a refused read while two nodes are down. Any other read must return the file.
+func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, l load,
 	root *os.Root, current *atomic.Pointer[loadResult]) error {
 	run := len(d.written) // makes the keys differ from those of earlier phases
 	for i := 0; ctx.Err() == nil; i++ {
 		w := writtenPair{key: fmt.Sprintf("%s%d/%d/%06d", demoKeys, run, worker, i),
 			value: fmt.Sprintf("pair %d of client %d, %s", i, worker, strings.Repeat("x", 100))}
 		sentAt := time.Now()
-		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
+		timeout := 2 * time.Second
+		if l.hasTwoFailures && d.lacksQuorum(w.key) {
+			timeout = hopelessTimeout
+		}
+		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
 		done, err := nodes.next().Put(step, []byte(w.key), []byte(w.value), client.WriteOptions{})
 		cancel()
 		current.Load().wrote(w, &done, err, time.Since(sentAt), d.owns, nodes.wasKilled())
@@ -237,6 +245,10 @@ func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, pause 
 		v, err := nodes.get(step, name, client.ReadOptions{})
 		cancel()
 		took := time.Since(sentAt)
+		if l.hasTwoFailures && isRefusal(err) {
+			current.Load().refuseRead()
+			continue
+		}
 		if err != nil {
 			return fmt.Errorf("cannot read %s: %w", name, err)
 		}
@@ -249,7 +261,7 @@ func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, pause 
 			return err
 		}
 		current.Load().read(took)
-		time.Sleep(pause)
+		time.Sleep(l.pause)
 	}
 	return nil
 }
@@ -268,8 +280,7 @@ func (l *loadResult) wrote(w writtenPair, done *client.Written, err error,
 	l.written = append(l.written, w)
 	l.longest = max(l.longest, took)
 	if err != nil {
-		if _, ok := errors.AsType[*wire.UnavailableError](err); ok ||
-			errors.Is(err, wire.ErrOverloaded) {
+		if isRefusal(err) {
 			l.refused++
 		} else {
 			l.inDoubt++
@@ -287,6 +298,18 @@ func (l *loadResult) wrote(w writtenPair, done *client.Written, err error,
 	}) {
 		l.fallbackWrites++
 	}
+}
+
+// isRefusal reports whether a request that has failed with err certainly had no effect.
+func isRefusal(err error) bool {
+	_, isUnavailable := errors.AsType[*wire.UnavailableError](err)
+	return isUnavailable || errors.Is(err, wire.ErrOverloaded)
+}
+
+func (l *loadResult) refuseRead() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.refusedReads++
 }
 
 func (l *loadResult) read(took time.Duration) {

@@ -69,7 +69,8 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 	}
 
 	// feedChange (watcher.go) turns on the change feed of the clients' bucket.
-	err = errors.Join(d.makeCounter(ctx), d.change(ctx, feedChange), d.learnOwners(ctx))
+	err = errors.Join(d.makeCounter(ctx), d.change(ctx, feedChange),
+		d.change(ctx, sloppyChange), d.learnOwners(ctx))
 	if err != nil {
 		return err
 	}

@@ -58,11 +58,10 @@ func (d *demo) overwrite(ctx context.Context) error {
 		map[string]any{"keys": checked, "seconds": took.Seconds()})
 }
 
-// overwriteKey runs put, put, get, delete, get on a new key. It uses strict quorums, because a busy
-// machine can make a replica unresponsive, and a sloppy quorum may then miss the previous write.
+// overwriteKey runs put, put, get, delete, get on a new key.
 func overwriteKey(ctx context.Context, nodes *rotation, key string) error {
-	write := client.WriteOptions{Strict: true}
-	read := client.ReadOptions{Strict: true}
+	var write client.WriteOptions
+	var read client.ReadOptions
 	for _, value := range []string{"first", "second"} {
 		if _, err := nodes.next().Put(ctx, []byte(key), []byte(value), write); err != nil {
 			return fmt.Errorf("cannot write %s: %w", key, err)

@@ -21,8 +21,8 @@ import (
 // recorded in the type demo (demo.go):
 //
 //   - files: the files that were imported, each under its path as the key.
-//   - written: the writes of the clients, whose keys begin with demoKeys. One that was not
-//     acknowledged is in doubt, and may or may not have been applied.
+//   - written: the writes of the clients, whose keys begin with demoKeys or are in sloppyBucket.
+//     One that was not acknowledged is in doubt, and may or may not have been applied.
 //   - deleted: the keys that were overwritten and then deleted; see overwrite.go.
 //   - counter: one key that the clients have incremented; see counter.go.
 //   - watcher: a copy of the clients' keys, built from the change feed; see watcher.go.
