@@ -117,3 +117,8 @@ func appendClusterError(dst []byte, err error) (resp []byte, ok bool) {
 	}
 	return dst, false
 }
+
+// ErrMayBeSloppy is added by the client to an UnavailableError that a sloppy quorum may avoid, so
+// that a front end can say how to choose one. It is never sent.
+var ErrMayBeSloppy = errors.New("a sloppy quorum also counts nodes that do not own the key, but " +
+	"can miss acknowledged writes")

@@ -86,7 +86,7 @@ func (env *Env) ReportError(cmd *cobra.Command, err error) int {
 	fmt.Fprintf(env.Stderr, "%s: %s\n", name, display.HideSecretsOf(settings, errorText(err)))
 	h := env.hint(err, name)
 	if _, isUnavailable := errors.AsType[*wire.UnavailableError](err); isUnavailable && h == "" {
-		h = unavailableHint(cmd)
+		h = unavailableHint(cmd, err)
 	}
 	if h != "" {
 		fmt.Fprintf(env.Stderr, "  %s\n", display.HideSecretsOf(settings, h))
@@ -275,18 +275,17 @@ func ownedHint(command string) string {
 		"another directory with --data"
 }
 
-// unavailableHint returns the hint for a request that lacks a quorum. It offers a sloppy quorum
-// only to a command that can use one.
-func unavailableHint(cmd *cobra.Command) string {
+// unavailableHint returns the hint for a request that lacks a quorum. It names flags only to a
+// command that has them.
+func unavailableHint(cmd *cobra.Command, err error) string {
 	const hint = "kvd ring shows which nodes are up"
-	if cmd == nil || cmd.Flags().Lookup("consistency") == nil {
+	switch {
+	case !errors.Is(err, wire.ErrMayBeSloppy):
 		return hint
+	case cmd == nil || cmd.Flags().Lookup("consistency") == nil:
+		return hint + "; kvd bucket set NAME --sloppy makes the quorums of a bucket sloppy"
 	}
-	if isSloppy, _ := cmd.Flags().GetBool("sloppy"); isSloppy {
-		return hint + "; --consistency ONE needs only one node, but reads can then be stale"
-	}
-	return hint + "; outside linearizable buckets, --sloppy or --consistency ONE needs fewer " +
-		"replicas, but reads can then miss acknowledged writes"
+	return hint + "; if you accept stale reads, add --sloppy or --consistency ONE"
 }
 
 // certificateHint returns the hint for a node that rejects this client's certificate.

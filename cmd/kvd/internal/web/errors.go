@@ -6,13 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 	"strconv"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/budget"
 	"kvd/replication/access"
 	"kvd/replication/client"
+	"kvd/replication/wire"
 )
 
 // statusError rejects a request with a specific HTTP status.
@@ -90,27 +90,17 @@ func statusOf(err error) int {
 }
 
 // withHint adds to the error of a request what its client can do instead.
-func (h handler) withHint(r *http.Request, err error) error {
+func withHint(r *http.Request, err error) error {
 	switch {
 	case err == nil:
 		return nil
 	case mayBeDueToIdempotencyKey(r, err):
 		return fmt.Errorf("%w; without Idempotency-Key the request may succeed, but a repetition "+
 			"then takes effect again", err)
-	case h.couldBeSloppy(r, err):
-		return fmt.Errorf("%w; outside linearizable buckets, sloppy=true needs fewer replicas, "+
-			"but reads can then miss acknowledged writes", err)
+	case errors.Is(err, wire.ErrMayBeSloppy):
+		return fmt.Errorf("%w; to use one, add sloppy=true", err)
 	}
 	return err
-}
-
-// couldBeSloppy reports whether a request that has failed with err lacked a quorum, and could have
-// asked for a sloppy one.
-func (h handler) couldBeSloppy(r *http.Request, err error) bool {
-	_, isUnavailable := errors.AsType[*client.UnavailableError](err)
-	isRangeDelete := r.Method == http.MethodDelete && h.key == nil
-	isSloppy, _ := switchOf(r.URL.Query(), "sloppy")
-	return isUnavailable && slices.Contains(h.allowed, "sloppy") && !isRangeDelete && !isSloppy
 }
 
 // failure is the body of an error response.

@@ -100,7 +100,7 @@ func (d *Server) route(w http.ResponseWriter, r *http.Request, caller *frontend.
 			return err
 		}
 		h.allowed = route.parameters
-		return h.withHint(r, route.serve(h, w, r))
+		return withHint(r, route.serve(h, w, r))
 	}
 
 	return noRoute(w, path)
