@@ -58,6 +58,9 @@ func bucketSetCommand(env *cli.Env) *cobra.Command {
 			if err != nil {
 				return err
 			}
+			if b.setsSloppy {
+				noteSloppyLevel(ctx, env, c)
+			}
 			return b.print(env, &m)
 		})
 	}
