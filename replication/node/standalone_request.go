@@ -208,7 +208,8 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 	// The context covers the written value alone, because the client has not read its siblings.
 	own := writes[0].Values().Siblings
 	if len(has.Siblings) > len(own) {
-		return wire.AppendWritten(dst, version.AppendSeen(nil, op.Key, own, true), nil), tooLate(err)
+		seen := version.AppendSeen(nil, op.Key, own, true)
+		return wire.AppendWritten(dst, seen, nil), tooLate(err)
 	}
 	return n.appendWritten(dst, op.Key, has.Siblings), tooLate(err)
 }

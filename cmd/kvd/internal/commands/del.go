@@ -4,7 +4,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
-	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/replication/client"
 )
 
@@ -68,12 +67,9 @@ run it again. --from or --to alone selects keys of every bucket, and therefore r
 			if err != nil {
 				return err
 			}
-			w, err := c.Write(ctx, key, nil, true, once.apply(options)) // true is isDelete
-			switch {
-			case err != nil || env.Output != cli.OutputJSON:
+			w, err := writeKey(ctx, env, c, key, nil, true, once.apply(options)) // true: delete
+			if err != nil || env.Output != cli.OutputJSON {
 				return err
-			case c.Standalone != nil:
-				return env.PrintJSON(jsonform.KeyJSON(key))
 			}
 			return env.PrintJSON(makeWrittenJSON(key, w))
 		}))

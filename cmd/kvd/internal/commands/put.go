@@ -1,6 +1,7 @@
 package commands
 
 import (
+	"context"
 	"encoding/base64"
 	"fmt"
 	"io"
@@ -89,13 +90,13 @@ func putCommand(env *cli.Env) *cobra.Command {
 			}
 
 			// The argument false makes it a put and not a delete.
-			w, err := c.Write(ctx, key, value, false, once.apply(e.apply(options)))
+			w, err := writeKey(ctx, env, c, key, value, false, once.apply(e.apply(options)))
 			switch {
 			case err != nil || env.Output != cli.OutputJSON:
 				return err
 			case c.Standalone != nil:
 				return env.PrintJSON(storedJSON{jsonform.KeyJSON(key), len(value),
-					durability.String()})
+					durability.String(), base64.RawURLEncoding.EncodeToString(w.Context)})
 			}
 			return env.PrintJSON(makeWrittenJSON(key, w))
 		}))
@@ -104,17 +105,31 @@ func putCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
+// writeKey is cli.Client.Write. JSON output includes the context of the write, so it cannot use the
+// basic requests of a standalone node, which return none.
+func writeKey(ctx context.Context, env *cli.Env, c cli.Client, key, value []byte, isDelete bool,
+	o client.WriteOptions) (client.Written, error) {
+	switch {
+	case c.Standalone == nil || env.Output != cli.OutputJSON:
+		return c.Write(ctx, key, value, isDelete, o)
+	case isDelete:
+		return c.Delete(ctx, key, o)
+	}
+	return c.Put(ctx, key, value, o)
+}
+
 // storedJSON is the JSON result of a put to a standalone node.
 type storedJSON struct {
 	jsonform.PairJSON
 	Bytes      int    `json:"bytes"`
 	Durability string `json:"durability"`
+	Context    string `json:"context,omitempty"`
 }
 
-// writtenJSON is the JSON result of a write to a cluster.
+// writtenJSON is the JSON result of a delete, or of a put to a cluster.
 type writtenJSON struct {
 	jsonform.PairJSON
-	Context string        `json:"context"`
+	Context string        `json:"context,omitempty"`
 	Nodes   []ring.NodeID `json:"nodes,omitempty"`
 	Version uint64        `json:"version,omitempty"` // in a linearizable bucket
 }

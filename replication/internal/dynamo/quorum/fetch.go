@@ -55,11 +55,11 @@ func (p *putOp) fetch(e *env.Env) {
 func (p *putOp) fetchKey(e *env.Env, key []byte) {
 	owners := e.Place.Owners(p.part)
 	f := &fetchOp{put: p, id: e.NewID(), key: key, missing: len(owners) / 2}
-	patience := time.Duration(0)
+	slowest := time.Duration(0)
 	for _, id := range owners {
 		if id != e.Self && e.Reachable(id) {
 			f.waiting = append(f.waiting, id)
-			patience = max(patience, e.HedgeDelay(id))
+			slowest = max(slowest, e.HedgeDelay(id))
 			e.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: f.id, Key: key})
 		}
 	}
@@ -73,7 +73,7 @@ func (p *putOp) fetchKey(e *env.Env, key []byte) {
 	}
 	p.fetched.pending++
 	e.Begin(f.id, f)
-	e.WakeAt(f.id, min(e.Now.Since+env.SilentAfter+patience, halfTime))
+	e.WakeAt(f.id, min(e.Now.Since+env.SilentAfter+slowest, halfTime))
 }
 
 // ReadAcked implements readWaiter.
