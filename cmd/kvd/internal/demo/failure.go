@@ -220,7 +220,7 @@ func (l *loadResult) await(ctx context.Context, length time.Duration) {
 }
 
 // loadLoop alternately writes a pair and reads a file until ctx is canceled. A failed write is
-// counted, and so is a refused read while two nodes are down. Any other read must return the file.
+// counted, and so is a failed read of a key without a quorum. Any other read must return the file.
 func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, l load,
 	root *os.Root, current *atomic.Pointer[loadResult]) error {
 	run := len(d.written) // makes the keys differ from those of earlier phases
@@ -228,11 +228,8 @@ func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, l load
 		w := writtenPair{key: fmt.Sprintf("%s%d/%d/%06d", demoKeys, run, worker, i),
 			value: fmt.Sprintf("pair %d of client %d, %s", i, worker, strings.Repeat("x", 100))}
 		sentAt := time.Now()
-		timeout := 2 * time.Second
-		if l.hasTwoFailures && d.lacksQuorum(w.key) {
-			timeout = hopelessTimeout
-		}
-		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
+		step, cancel := context.WithTimeout(context.WithoutCancel(ctx),
+			d.timeoutOf(l, w.key, 2*time.Second))
 		done, err := nodes.next().Put(step, []byte(w.key), []byte(w.value), client.WriteOptions{})
 		cancel()
 		current.Load().wrote(w, &done, err, time.Since(sentAt), d.owns, nodes.wasKilled())
@@ -241,11 +238,14 @@ func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, l load
 		name := d.files[(worker*7919+i*31)%len(d.files)]
 		sentAt = time.Now()
 		// A read can be slow on a busy machine. That is reported, but is not a failure.
-		step, cancel = context.WithTimeout(context.WithoutCancel(ctx), d.env.Client.Timeout)
+		step, cancel = context.WithTimeout(ctx, d.timeoutOf(l, name, d.env.Client.Timeout))
 		v, err := nodes.get(step, name, client.ReadOptions{})
 		cancel()
 		took := time.Since(sentAt)
-		if l.hasTwoFailures && isRefusal(err) {
+		if ctx.Err() != nil {
+			break
+		}
+		if err != nil && l.hasTwoFailures && d.lacksQuorum(name) {
 			current.Load().refuseRead()
 			continue
 		}
@@ -264,6 +264,14 @@ func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, l load
 		time.Sleep(l.pause)
 	}
 	return nil
+}
+
+// timeoutOf returns the time limit of a request for a key, which is usual if the key has a quorum.
+func (d *demo) timeoutOf(l load, key string, usual time.Duration) time.Duration {
+	if l.hasTwoFailures && d.lacksQuorum(key) {
+		return hopelessTimeout
+	}
+	return usual
 }
 
 // demoKeys is the prefix of the keys that the clients write.

@@ -18,7 +18,7 @@ const (
 	// With two of five nodes down, three in ten of these keys lack a quorum.
 	comparedKeys = 100
 
-	// The client repeats a write that lacks a quorum until its deadline, in case a node returns.
+	// The client repeats a request that lacks a quorum until its deadline, in case a node returns.
 	// The demo knows that none will.
 	hopelessTimeout = 300 * time.Millisecond
 )
