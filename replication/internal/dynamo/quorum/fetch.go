@@ -20,7 +20,7 @@ import (
 //     replica.ErrDeletedMeanwhile.
 //
 // A majority has every write that a quorum has acknowledged. A write that can succeed without a
-// majority waits only briefly for it.
+// majority waits only briefly for it, and any other is refused without one.
 type fetchOp struct {
 	put     *putOp // not registered until all of its keys have been fetched
 	id      uint64
@@ -35,6 +35,7 @@ type fetchState struct {
 	pending   int            // keys that are still being read
 	merged    version.Object // the responses, if the context has unread siblings
 	isDeleted bool           // an owner has a tombstone from after the first attempt
+	isPartial bool           // a majority was needed, and has not responded
 }
 
 // fetch reads the keys of the write from the other owners, and then begins it. A delete needs that
@@ -112,6 +113,9 @@ func (f *fetchOp) Wake(e *env.Env) {
 
 func (f *fetchOp) end(e *env.Env) {
 	e.End(f.id)
+	if f.limit != 0 && f.missing > 0 {
+		f.put.fetched.isPartial = true
+	}
 	f.put.keyFetched(e)
 }
 
@@ -123,6 +127,10 @@ func (p *putOp) keyFetched(e *env.Env) {
 	}
 	if p.fetched.isDeleted {
 		p.refuseRepeat(e, replica.ErrDeletedMeanwhile)
+		return
+	}
+	if p.fetched.isPartial {
+		p.refuseAsUnavailable(e)
 		return
 	}
 
