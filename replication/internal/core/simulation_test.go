@@ -1,7 +1,9 @@
 package core_test
 
 import (
+	"strings"
 	"testing"
+	"time"
 
 	"kvd/cmd/kvprove/observed"
 	"kvd/cmd/kvprove/testform"
@@ -21,12 +23,36 @@ func TestApplicationSimulation(t *testing.T) {
 	if ring.Partitions < 1024 && !testing.Short() {
 		seeds = 300
 	}
-	sim.RunSeeds(t, "applications", seeds, 8, func(s *sim.Setup) {
-		sim.DrawApplications(s)
-		s.NewHistory = func(hasSiblings, hasWrongClocks bool) sim.History {
-			return &observed.Key{HasSiblings: hasSiblings, HasWrongClocks: hasWrongClocks}
+	sim.RunSeeds(t, "applications", seeds, 8, drawApplications)
+}
+
+func drawApplications(s *sim.Setup) {
+	sim.DrawApplications(s)
+	s.NewHistory = func(hasSiblings, hasWrongClocks bool) sim.History {
+		return &observed.Key{HasSiblings: hasSiblings, HasWrongClocks: hasWrongClocks}
+	}
+}
+
+// This is the negative control of TestApplicationSimulation. In a split network, sloppy quorums
+// break S17, and the default ones keep it with the same seed.
+func TestApplicationSimulationFailsSloppyQuorums(t *testing.T) {
+	testform.Slow(t)
+	simulate := func(seed uint64, isSloppy bool) (failure string) {
+		return sim.Simulate(t, seed, func(s *sim.Setup) {
+			drawApplications(s)
+			*s = sim.Setup{Nodes: 5, Replicas: 3, Clients: 4, Moves: true, Cuts: true, Sloppy: isSloppy,
+				Length: 8 * time.Second, Faults: s.Faults, NewHistory: s.NewHistory}
+		}).Failure
+	}
+	for seed := uint64(1); seed <= 10; seed++ {
+		if strings.Contains(simulate(seed, true), "S17") {
+			if failure := simulate(seed, false); failure != "" {
+				t.Errorf("seed %d with the default quorum: %s", seed, failure)
+			}
+			return
 		}
-	})
+	}
+	t.Error("the checks find nothing wrong with sloppy quorums")
 }
 
 // TestBatchSimulation runs the simulator with clients that write batches.
