@@ -149,6 +149,9 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 	if op.IsCapture {
 		return n.store.AppendCapture(dst, op)
 	}
+	if err := op.CheckExpiryChange(n.store.Level()); err != nil {
+		return dst, err
+	}
 	if isOne := op.Kind != wire.KindPage && op.Kind != wire.KindBatch; isOne &&
 		n.store.IsVersioned(op.Key) {
 		return n.executeVersioned(ctx, op, dst, now)
@@ -188,6 +191,11 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 		return dst, err
 	}
 
+	if op.OnlyExpiry {
+		err := n.store.ChangeExpiry(ctx, op.Key, op.Context, end, op.Durability)
+		return wire.AppendWritten(dst, op.Context, nil), tooLate(err)
+	}
+
 	first := wire.Write{Key: op.Key, Value: op.Value, Tombstone: op.Tombstone}
 	writes := []standalone.ExpiringWrite{{Write: first, Expires: end}}
 	for _, w := range op.Others {
@@ -208,7 +216,7 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 	// The context covers the written value alone, because the client has not read its siblings.
 	own := writes[0].Values().Siblings
 	if len(has.Siblings) > len(own) {
-		seen := version.AppendSeen(nil, op.Key, own, true)
+		seen := n.store.AppendPartialContext(nil, op.Key, own, true)
 		return wire.AppendWritten(dst, seen, nil), tooLate(err)
 	}
 	return n.appendWritten(dst, op.Key, has.Siblings), tooLate(err)

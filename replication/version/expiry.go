@@ -1,6 +1,7 @@
 package version
 
 import (
+	"cmp"
 	"encoding/binary"
 	"slices"
 
@@ -9,7 +10,7 @@ import (
 	"kvd/replication/fields"
 )
 
-// The expiry time of a value is part of its sibling, and is the same on all replicas. The
+// The expiry time of a value is part of its sibling, so the replicas agree on it. The
 // coordinator of a read compares it with its own wall clock. Each replica later purges the bytes of
 // the expired value independently; identifiers such as Sibling.Emptied say "emptied" for purged. An
 // object without remaining values is garbage-collected like a tombstone.
@@ -49,7 +50,7 @@ const (
 
 // MayExpire reports whether an encoded object has a sibling with an expiry time.
 func MayExpire(encoding []byte) bool {
-	return len(encoding) > 0 && encoding[0] == expiringFormat
+	return len(encoding) > 0 && isExpiring(encoding[0])
 }
 
 // VisibleExpiry returns the expiry time that clients see, or 0 for none. A cache bucket gives a
@@ -68,14 +69,69 @@ func (s *Sibling) expired(now int64) bool {
 	return s.Emptied || (s.Expires != 0 && s.Expires <= uint64(max(now, 0)))
 }
 
-// expires reports whether any sibling has an expiry time.
-func (o *Object) expires() bool {
+// ExpiryChange gives the values that a client has read another expiry time.
+type ExpiryChange struct {
+	Seen    Clock  // the causal context of the read
+	Expires uint64 // in Unix milliseconds; 0 means never
+	Now     int64  // the values that have expired by this time stay expired
+	// Dot is new. It names no sibling, but lets a clock tell whether it has seen the change.
+	Dot   Dot
+	Stamp Stamp // above [Object.LastExpiryChange]
+}
+
+// ChangeExpiry returns the object after c. The values keep their dots, so whatever replaces one of
+// them does so whether or not it has seen the change, which therefore cannot undo a write.
+//
+// ok is false if the values that were read have all expired. If they have been replaced instead,
+// the change counts as made just before that.
+func (o Object) ChangeExpiry(c ExpiryChange) (next Object, ok bool) {
+	o.Clock = o.Clock.With(c.Dot)
+	o.Siblings = slices.Clone(o.Siblings)
+	isChanged, hasExpired := false, false
 	for i := range o.Siblings {
-		if o.Siblings[i].Expires != 0 {
-			return true
+		switch s := &o.Siblings[i]; {
+		case s.Tombstone || !c.Seen.Covers(s.Dot):
+			// It is not a value that was read.
+		case s.expired(c.Now):
+			hasExpired = true
+		default:
+			s.HadExpiry = s.wasWrittenWithExpiry()
+			s.Expires = c.Expires
+			s.HidesExpiry = false
+			s.ExpiryChanged = c.Stamp
+			isChanged = true
 		}
 	}
-	return false
+	return o, isChanged || !hasExpired
+}
+
+// LastExpiryChange returns the timestamp of the latest change of an expiry time, or 0.
+func (o Object) LastExpiryChange() (last Stamp) {
+	for i := range o.Siblings {
+		last = max(last, o.Siblings[i].ExpiryChanged)
+	}
+	return last
+}
+
+func (s *Sibling) wasWrittenWithExpiry() bool {
+	if s.ExpiryChanged != 0 {
+		return s.HadExpiry
+	}
+	return s.Expires != 0
+}
+
+// mergeCopies merges two copies of one sibling. The later change of expiry wins, even against a
+// copy that was purged: that replica has missed an extension. Otherwise purged bytes stay purged.
+func mergeCopies(a, b Sibling) Sibling {
+	order := cmp.Or(cmp.Compare(a.ExpiryChanged, b.ExpiryChanged),
+		cmp.Compare(a.Expires-1, b.Expires-1)) // 0 means never, and wraps around to the highest
+	if order > 0 || (order == 0 && !b.Emptied) {
+		return a
+	}
+	if !a.Emptied && !b.Emptied {
+		b.Value = a.Value // b may be from a Stub
+	}
+	return b
 }
 
 // HasExpired reports whether any value has been purged or has expired at now, in Unix milliseconds.
@@ -119,18 +175,17 @@ func (s *Sibling) purged() Sibling {
 	return e
 }
 
-// appendExpiring appends the encoding in expiringFormat. If forDigest is set, it encodes every
-// expiring value as purged.
-func (o *Object) appendExpiring(dst []byte, forDigest bool) []byte {
-	dst = appendClock(append(dst, expiringFormat), o.Clock)
-	dst = binary.AppendUvarint(dst, uint64(len(o.Siblings)))
+// appendExpiring appends the encoding in a format with expiry times. If forDigest is set, it
+// encodes every expiring value as purged.
+func (o *Object) appendExpiring(dst []byte, format byte, forDigest bool) []byte {
+	dst = o.appendHead(dst, format)
 	for i := range o.Siblings {
 		s := o.Siblings[i]
 		if forDigest && s.Expires != 0 {
 			s = s.purged()
 		}
 
-		dst = o.appendHeader(dst, &s)
+		dst = o.appendHeader(dst, &s, format)
 		kind := uint64(kindValue)
 		switch {
 		case s.Tombstone:
@@ -154,9 +209,9 @@ func (o *Object) appendExpiring(dst []byte, forDigest bool) []byte {
 	return dst
 }
 
-func (o *Object) digestExpiring() uint64 {
+func (o *Object) digestExpiring(format byte) uint64 {
 	var space [256]byte
-	return max(xxhash.Sum64(o.appendExpiring(space[:0], true)), 1)
+	return max(xxhash.Sum64(o.appendExpiring(space[:0], format, true)), 1)
 }
 
 // decodeExpiring decodes the fields that follow the timestamp of a sibling in expiringFormat.

@@ -59,13 +59,14 @@ func (c Clock) Markers() []Dot {
 
 // markerOf returns the marker that voids s. Each attempt converts a TTL to an expiry time by
 // itself, so the attempts of one write may expire at different times. The hash therefore reflects
-// whether the value expires, but not when: an expiring value uses the other half of the 64-bit sum.
+// whether the value was written with an expiry time, but not with which: such a value uses the
+// other half of the 64-bit sum.
 func markerOf(s *Sibling) Dot {
 	sum := s.Sum
 	if !s.Emptied {
 		sum = xxhash.Sum64(s.Value)
 	}
-	if s.Expires != 0 {
+	if s.wasWrittenWithExpiry() {
 		sum >>= 32
 	}
 	return Dot{MakeActor(markerNode, max(uint32(sum), 1)), uint64(s.Stamp)}

@@ -16,21 +16,27 @@ import (
 // stale replica to discard that write.
 
 // Stamp is a hybrid logical clock timestamp (Kulkarni et al., 2014): Unix milliseconds in the high
-// 48 bits, and a counter in the low 16 bits. It selects the winner among concurrent writes under
-// LastWriterWins, and orders siblings for display. It does not determine causality.
+// 48 bits, and a counter in the low 16 bits. It selects the winner among concurrent writes that are
+// blind or under LastWriterWins, and orders siblings for display. It does not determine causality.
 type Stamp uint64
 
 // Sibling is a write that no other write has replaced.
 type Sibling struct {
-	Dot       Dot
-	Stamp     Stamp
+	Dot     Dot
+	Stamp   Stamp
+	Value   []byte
+	Expires uint64 // expiry time in Unix milliseconds; 0 means never
+	Sum     uint64 // hash of the purged bytes, if Emptied is set
+	// ExpiryChanged is the timestamp of the last [Object.ChangeExpiry], or 0. After such a change,
+	// HadExpiry says whether the value was written with an expiry time; see markerOf.
+	ExpiryChanged Stamp
+	HadExpiry     bool
+
 	Tombstone bool // the write is a delete, and has no value
-	Value     []byte
-	Expires   uint64 // expiry time in Unix milliseconds; 0 means never
+	IsBlind   bool // a concurrent blind write with a higher rank replaces it; see blind.go
 	// HidesExpiry means that Expires is from the default TTL of a cache; see VisibleExpiry.
 	HidesExpiry bool
-	Emptied     bool   // the value has expired and its bytes were purged; see expiry.go
-	Sum         uint64 // hash of the purged bytes, if Emptied is set
+	Emptied     bool // the value has expired and its bytes were purged; see expiry.go
 }
 
 // Object is the state of a key on one replica. The zero Object has seen no writes. Siblings are
@@ -38,6 +44,8 @@ type Sibling struct {
 type Object struct {
 	Clock    Clock
 	Siblings []Sibling
+	// ReplacedBlind is [Object.LastBlind] if no sibling has that rank, and otherwise zero.
+	ReplacedBlind Rank
 }
 
 // Policy determines how concurrent writes to a key are resolved.
@@ -91,6 +99,9 @@ func ShareBytes(n int) int { return (MaxBytes - reservedClockBytes) / max(n, 3) 
 func (o Object) SiblingsBytes() (n int) {
 	for i := range o.Siblings {
 		n += len(o.Siblings[i].Value) + maxSiblingHeaderBytes
+		if o.Siblings[i].ExpiryChanged != 0 {
+			n += maxExpiryChangeBytes
+		}
 	}
 	return n
 }
@@ -144,17 +155,12 @@ func (ar *Arena) Merge(a, b Object, p Policy) Object {
 			y = y[1:]
 
 		default:
-			shared := x[0]
-			if y[0].Emptied { // a merge must not restore purged bytes
-				shared = y[0]
-			}
-			o.Siblings = append(o.Siblings, shared)
+			o.Siblings = append(o.Siblings, mergeCopies(x[0], y[0]))
 			x, y = x[1:], y[1:]
 		}
 	}
 
-	o.applyMarkers() // drops earlier attempts of a repeated write; see marker.go
-	o.applyPolicy(p)
+	o.settle(a.LastBlind().max(b.LastBlind()), p)
 	return o
 }
 
@@ -180,8 +186,7 @@ func (ar *Arena) Update(o Object, seen Clock, s Sibling, p Policy) Object {
 	})
 	next.Siblings = slices.Insert(next.Siblings, at, s)
 
-	next.applyMarkers()
-	next.applyPolicy(p)
+	next.settle(o.LastBlind().max(s.rank()), p)
 	return next
 }
 
@@ -245,8 +250,9 @@ func (o Object) Deleted() bool {
 	return len(o.Siblings) > 0
 }
 
-// MaxStamp returns the highest timestamp among the siblings.
-func (o Object) MaxStamp() (m Stamp) {
+// MaxStamp returns the highest timestamp of a write that the object knows.
+func (o Object) MaxStamp() Stamp {
+	m := o.ReplacedBlind.Stamp
 	for _, s := range o.Siblings {
 		m = max(m, s.Stamp)
 	}
@@ -264,33 +270,30 @@ func (o Object) MaxStamp() (m Stamp) {
 //	01 01 0100000002000000 01 01 00 01 00 02 76
 //
 // The encoding is canonical, so equal objects have equal digests. An object with an expiring value
-// uses expiringFormat instead.
+// uses expiringFormat instead, and flags.go extends both formats.
 const objectFormat = 1
 
 // AppendTo appends the encoding of the object.
 func (o Object) AppendTo(dst []byte) []byte {
-	if o.expires() {
-		return o.appendExpiring(dst, false)
+	format := o.format()
+	if isExpiring(format) {
+		return o.appendExpiring(dst, format, false)
 	}
-	dst = append(dst, objectFormat)
-	dst = appendClock(dst, o.Clock)
-	dst = binary.AppendUvarint(dst, uint64(len(o.Siblings)))
+	dst = o.appendHead(dst, format)
 	for i := range o.Siblings {
 		s := &o.Siblings[i]
-		dst = append(appendSize(o.appendHeader(dst, s), s), s.Value...)
+		dst = append(appendSize(o.appendHeader(dst, s, format), s), s.Value...)
 	}
 	return dst
 }
 
-// appendHeader appends the dot and the timestamp of a sibling. The actor is encoded as an index
-// into the clock.
-func (o *Object) appendHeader(dst []byte, s *Sibling) []byte {
-	at, _ := slices.BinarySearchFunc(o.Clock, s.Dot.Actor, func(x Dot, a Actor) int {
-		return compareDots(Dot{Actor: x.Actor}, Dot{Actor: a})
-	})
-	dst = binary.AppendUvarint(dst, uint64(at))
-	dst = binary.AppendUvarint(dst, s.Dot.Seq)
-	return binary.AppendUvarint(dst, uint64(s.Stamp))
+// entryAt returns the entry of the clock with an index that d has decoded.
+func (o *Object) entryAt(d *fields.Decoder, index uint64) Dot {
+	if index >= uint64(len(o.Clock)) {
+		d.Fail("unknown actor")
+		return Dot{}
+	}
+	return o.Clock[index]
 }
 
 // appendSize appends the length of a sibling's value, with the tombstone flag in the lowest bit.
@@ -313,23 +316,21 @@ func appendClock(dst []byte, c Clock) []byte {
 
 // Digest returns a hash that is equal for equal objects. It is 0 only for the zero Object.
 func (o Object) Digest() uint64 {
+	format := o.format()
 	switch {
 	case len(o.Clock) == 0:
 		return 0
-	case o.expires():
-		return o.digestExpiring()
+	case isExpiring(format):
+		return o.digestExpiring(format)
 	}
 
 	var d xxhash.Digest
 	d.Reset()
 	var space [128]byte
-	b := append(space[:0], objectFormat)
-	b = appendClock(b, o.Clock)
-	b = binary.AppendUvarint(b, uint64(len(o.Siblings)))
-	d.Write(b)
+	d.Write(o.appendHead(space[:0], format))
 	for i := range o.Siblings {
 		s := &o.Siblings[i]
-		d.Write(appendSize(o.appendHeader(space[:0], s), s))
+		d.Write(appendSize(o.appendHeader(space[:0], s, format), s))
 		d.Write(s.Value)
 	}
 	return max(d.Sum64(), 1)
@@ -357,7 +358,8 @@ const (
 	minSiblingBytes       = 4
 	maxClockEntryBytes    = 18
 	maxSiblingHeaderBytes = 48
-	maxObjectHeaderBytes  = 21
+	maxObjectHeaderBytes  = 21 + 13 // with Object.ReplacedBlind
+	maxExpiryChangeBytes  = 11
 )
 
 // DecodeObject decodes an object, whose values alias b. It accepts only canonical encodings, so
@@ -368,13 +370,13 @@ func DecodeObject(b []byte) (Object, error) { return (*Arena)(nil).DecodeObject(
 func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 	d := fields.Decoder{Rest: b}
 	format := d.Byte()
-	if format != objectFormat && format != expiringFormat {
+	if format < objectFormat || format > flaggedExpiringFormat {
 		d.Fail("unknown format")
 	}
 
 	var o Object
 	o.Clock = ar.decodeClock(&d)
-	n := d.Uvarint()
+	n := o.decodeCount(&d, format)
 	if n > min(uint64(len(d.Rest)/minSiblingBytes), MaxMergedSiblings) {
 		d.Fail("too many siblings")
 		n = 0
@@ -385,10 +387,8 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 
 	for i := range o.Siblings {
 		s := &o.Siblings[i]
-		actorIndex := d.Uvarint()
-		s.Dot.Seq = d.Uvarint()
-		s.Stamp = Stamp(d.Uvarint())
-		if format == expiringFormat {
+		o.decodeHeader(&d, s, format)
+		if isExpiring(format) {
 			s.decodeExpiring(&d)
 		} else {
 			size := d.Uvarint()
@@ -399,15 +399,7 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 		if d.Reason != "" {
 			break
 		}
-		if actorIndex >= uint64(len(o.Clock)) {
-			d.Fail("sibling of an unknown actor")
-			break
-		}
-
-		s.Dot.Actor = o.Clock[actorIndex].Actor
 		switch {
-		case s.Dot.Seq == 0 || s.Dot.Seq > o.Clock[actorIndex].Seq:
-			d.Fail("sibling that the clock does not cover")
 		case i > 0 && compareDots(o.Siblings[i-1].Dot, s.Dot) >= 0:
 			d.Fail("siblings out of order")
 		case s.Tombstone && len(s.Value) > 0:
@@ -421,8 +413,8 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 	if d.Reason == "" && len(o.Clock) == 0 {
 		d.Fail("empty clock")
 	}
-	if d.Reason == "" && format == expiringFormat && !o.expires() {
-		d.Fail("expiring format without an expiring value")
+	if d.Reason == "" && format != o.format() {
+		d.Fail("newer format than the object needs")
 	}
 	if d.Reason != "" {
 		return Object{}, &ObjectError{d.Reason}

@@ -275,6 +275,9 @@ func FuzzDecodeObject(f *testing.F) {
 		f.Add(drawExpiry(h.objects[1]).AppendTo(nil))
 		f.Add(drawExpiry(h.objects[2]).Emptied(103).AppendTo(nil))
 	}
+	for _, o := range flaggedHistory(1, KeepSiblings) {
+		f.Add(o.AppendTo(nil))
+	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		o, err := DecodeObject(b)
 		if err != nil {

@@ -62,7 +62,9 @@ func (s Stub) Update(seen Clock, write Sibling, p Policy) (next Object, ok bool)
 // does not supply.
 func (s Stub) needsRemoteValue(next, other Object) bool {
 	return slices.ContainsFunc(next.Siblings, func(x Sibling) bool {
-		return !x.Tombstone && !x.Emptied && s.Object.has(x.Dot) && !other.has(x.Dot)
+		suppliesBytes := func(y Sibling) bool { return y.Dot == x.Dot && !y.Emptied }
+		return !x.Tombstone && !x.Emptied && s.Object.has(x.Dot) &&
+			!slices.ContainsFunc(other.Siblings, suppliesBytes)
 	})
 }
 

@@ -32,6 +32,9 @@ const (
 	// DoAdd adds to a decimal integer; a key without a value counts as 0. The value keeps its
 	// expiry time unless the request sets one.
 	DoAdd Do = 2
+	// DoExpire gives the value the expiry of the request. It needs ring.HasNewFeatures, and a
+	// condition. A key without a value meets none.
+	DoExpire Do = 3
 )
 
 // If is the condition of a Change. The values are part of the wire format.
@@ -148,7 +151,7 @@ func (d *Decoder) change(o *Op) {
 	m.Canonical = flags&opCanonical != 0
 	m.Do = Do(d.Byte())
 	m.If = If(d.Byte())
-	if m.Do > DoAdd || m.If > IfRevision {
+	if m.Do > DoExpire || m.If > IfRevision || (m.Do == DoExpire && m.If == Always) {
 		d.Fail("unknown change")
 	}
 

@@ -172,6 +172,12 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 		next.Value = r.Write.Value
 		r.Outcome.Version = uint64(at)
 
+	case wire.DoExpire:
+		// The version changes too. A client that has read the key keeps its expiry by writing it
+		// back, and would otherwise undo this change.
+		next.Value = old.Value
+		r.Outcome.Version = uint64(at)
+
 	case wire.DoAdd:
 		sum, err := addToCounter(old, r.Write.By, r.Write.Canonical)
 		if err != nil {
@@ -204,6 +210,9 @@ func (r *Request) reportValue(rec Record) {
 // conditionHolds evaluates the condition of r. The caller must have set r.Outcome.Version and
 // r.Revision to those of old.
 func (r *Request) conditionHolds(old *Record) bool {
+	if r.Write.Do == wire.DoExpire && !old.Exists() {
+		return false
+	}
 	switch c := &r.Write; c.If {
 	case wire.IfAbsent:
 		return !old.Exists()

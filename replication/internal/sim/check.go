@@ -33,7 +33,8 @@ type Checker struct {
 	values  map[string]*issuedWrite   // by value, which is unique to a request
 	Tokens  map[uint64][]*issuedWrite // by request token: one write, or the writes of a batch
 	batches [][]*issuedWrite
-	chosen  map[[2]uint64]uint64 // hashes of the topologies, by generation and version
+	retimed map[uint64][]expiryChange // by request token
+	chosen  map[[2]uint64]uint64      // hashes of the topologies, by generation and version
 }
 
 // issuedWrite is a write for which a dot was issued.
@@ -47,6 +48,12 @@ type issuedWrite struct {
 	value     string
 	expires   uint64
 	Acked     bool
+	isBlind   bool // see version.Sibling.IsBlind
+
+	// changedExpiry has the expiry times that changes have given it, by their timestamps. A value
+	// may be stored with one of them, but not with an earlier one than ackedExpiry.
+	changedExpiry map[version.Stamp][]uint64
+	ackedExpiry   version.Stamp
 
 	// replier is the shard that responds to the client, or nil if the request was forwarded.
 	replier *env.Env
@@ -64,7 +71,7 @@ type issuedWrite struct {
 func newChecker(s *Cluster) *Checker {
 	return &Checker{sim: s, writes: map[string][]*issuedWrite{}, byDot: map[string]*issuedWrite{},
 		values: map[string]*issuedWrite{}, Tokens: map[uint64][]*issuedWrite{},
-		chosen: map[[2]uint64]uint64{}}
+		chosen: map[[2]uint64]uint64{}, retimed: map[uint64][]expiryChange{}}
 }
 
 // topology checks E1: nodes at the same generation and version have the same topology.
@@ -113,7 +120,9 @@ func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 		if w.Kind == replica.WorkMerge && w.For == env.ForPut {
 			k.recordSecondRound(w.KeyAt(i))
 		}
-		if w.Kind == replica.WorkUpdate {
+		if w.ChangesExpiryAt != 0 {
+			k.recordExpiryChange(n, w)
+		} else if w.Kind == replica.WorkUpdate {
 			all = append(all, k.recordWrite(n, w, w.KeyAt(i), old[i]))
 		}
 		if len(w.Targets) == 0 {
@@ -158,6 +167,13 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 
 	if x.dot.Seq == 0 {
 		k.sim.Failf("S4: %s issued a dot that the clock of %s already covered", n.ID, key)
+	}
+
+	x.isBlind = slices.ContainsFunc(one.Result.Object.Siblings, func(s version.Sibling) bool {
+		return s.Dot == x.dot && s.IsBlind
+	})
+	if x.isBlind && !ring.HasNewFeatures(n.Core.Shards[w.Shard].Env.Level()) {
+		k.sim.Failf("S1: %v of %s is marked as blind below the feature level", x.dot, key)
 	}
 
 	name := fmt.Sprint(key, x.dot)
@@ -219,6 +235,10 @@ func (k *Checker) requestOf(n *Node, id uint64) (uint64, bool) {
 
 // acknowledged checks S5: the write is durable on as many nodes as its consistency level requires.
 func (k *Checker) acknowledged(key string, op *wire.Op, token uint64, a wire.Response) {
+	if op.OnlyExpiry {
+		k.acknowledgedExpiry(token)
+		return
+	}
 	all := k.Tokens[token]
 	if len(all) != 1+len(op.Others) {
 		k.sim.Failf("%d writes with %s were acknowledged, but %d were made",
@@ -301,7 +321,7 @@ func (x *issuedWrite) older(y *issuedWrite) bool {
 // matches reports whether sib is the stored form of x. An expired value may have been emptied.
 func (x *issuedWrite) matches(sib *version.Sibling) bool {
 	hasValue := x.value == string(sib.Value) || sib.Emptied
-	return hasValue && x.tombstone == sib.Tombstone && x.expires == sib.Expires
+	return hasValue && x.tombstone == sib.Tombstone && x.mayExpireAs(sib)
 }
 
 // hasValueOf reports whether x and y are different attempts to write the same value.
@@ -328,12 +348,13 @@ func (k *Checker) checkAttempts(x *issuedWrite, left []*issuedWrite) {
 
 // accounted returns the writes of key that are not lost: those in left, deletes and expired writes,
 // which may have been purged, and all writes that one of these supersedes. Under last-writer-wins,
-// a write supersedes every older write. A repeated write stands for its earlier attempts.
+// a write supersedes every older write, and a blind write always supersedes the older blind ones. A
+// repeated write stands for its earlier attempts.
 func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bool {
 	queue := slices.Clone(left)
 	all := make(map[*issuedWrite]bool)
 	for _, x := range k.writes[key] {
-		mayBePurged := x.tombstone || x.purgedEarly || k.sim.hasPassed(x.expires)
+		mayBePurged := x.tombstone || x.purgedEarly || x.mayHaveExpired(k.sim)
 		if mayBePurged && !slices.Contains(left, x) {
 			queue = append(queue, x)
 		}
@@ -350,7 +371,7 @@ func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bo
 		all[x] = true
 		queue = append(queue, x.supersedes...)
 		for _, y := range k.writes[key] {
-			if x.hasValueOf(y) && y.older(x) {
+			if (x.hasValueOf(y) || (x.isBlind && y.isBlind)) && y.older(x) {
 				queue = append(queue, y)
 			}
 		}

@@ -121,7 +121,7 @@ func (k *Checker) checkExpiryTime(n *Node, x *issuedWrite) {
 // its clockLag.
 func (k *Checker) unexpired(n *Node, key string, a wire.Response, arrived int64) {
 	for _, v := range a.Values {
-		if x := k.values[string(v)]; x != nil && x.expires > 0 && x.expires <= uint64(arrived) {
+		if x := k.values[string(v)]; x != nil && x.hasExpiredBy(uint64(arrived)) {
 			k.sim.Failf("S14: %s returns the expired value %q of %s", n.ID, v, key)
 		}
 	}

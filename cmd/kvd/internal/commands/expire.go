@@ -69,10 +69,9 @@ func expireCommand(env *cli.Env) *cobra.Command {
 does not exist, the exit code is 3. If the key has siblings (concurrent values), the command fails;
 replace them with one value first.
 
-Outside linearizable buckets, the command can undo a concurrent write or delete, so keep sessions
-and tokens in a linearizable bucket such as atomic.`,
-		Example: "  kvd expire atomic/session --ttl 30m\n" +
-			"  kvd expire atomic/session --never    # remove the expiry time",
+The command does not write the value, so it cannot undo a concurrent write or delete.`,
+		Example: "  kvd expire sessions/42 --ttl 30m\n" +
+			"  kvd expire sessions/42 --never    # remove the expiry time",
 		Args: cli.ExactArgs(1, "a key"),
 	}
 

@@ -11,6 +11,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/lsm/budget"
+	"kvd/lsm/kv"
 	"kvd/replication/client"
 	"kvd/replication/localtxn"
 	"kvd/replication/ring"
@@ -514,7 +515,7 @@ func (t *eachKey) isConflict(k *entry, err error) bool {
 		k.was = localtxn.Held{Value: other.Value, Expires: int64(other.Expires),
 			Version: other.Version}
 		return true
-	case isPast(err):
+	case isPast(err), errors.Is(err, kv.ErrNotFound): // the value has expired, or is gone
 		time.Sleep(expiryPause)
 	case !isOther:
 		return false
@@ -539,9 +540,14 @@ func (t *eachKey) send(k *entry) (err error) {
 		var w client.Written
 		o := k.options()
 		o.Context = seen
-		if isBlind {
+		switch {
+		case seen != nil && k.was.Version > 0 && bytes.Equal(k.was.Value, k.next.Value):
+			// Only the expiry changes. Writing the value back could undo a write or a delete.
+			read := client.Values{All: [][]byte{k.next.Value}, Context: seen}
+			w, err = t.store.ExpireRead(t.ctx, k.key, read, o)
+		case isBlind:
 			w, err = t.store.Put(t.ctx, k.key, k.next.Value, o)
-		} else {
+		default:
 			w, err = t.store.PutIf(t.ctx, k.key, k.next.Value, k.condition(), o)
 		}
 

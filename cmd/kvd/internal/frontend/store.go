@@ -48,6 +48,9 @@ type Store interface {
 	Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error)
 	Put(ctx context.Context, key, value []byte, o client.WriteOptions) (client.Written, error)
 	Delete(ctx context.Context, key []byte, o client.WriteOptions) (client.Written, error)
+	Expire(ctx context.Context, key []byte, o client.WriteOptions) (client.Written, error)
+	ExpireRead(ctx context.Context, key []byte, v client.Values,
+		o client.WriteOptions) (client.Written, error)
 	PutIf(ctx context.Context, key, value []byte, when client.Condition,
 		o client.WriteOptions) (client.Written, error)
 	DeleteIf(ctx context.Context, key []byte, when client.Condition) error

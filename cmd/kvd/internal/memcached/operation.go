@@ -121,8 +121,7 @@ func (o *operation) rights() frontend.Need {
 }
 
 // txnOptions describes the transaction that the operation needs; frontend.TxnOptions defines the
-// fields. AllowsBlindWrite lets touches and removals work in a bucket that is not linearizable,
-// where they can overwrite a concurrent write.
+// fields. AllowsBlindWrite lets touches and removals work in a bucket that is not linearizable.
 func (o *operation) txnOptions() frontend.TxnOptions {
 	isCounter := o.verb == verbIncr || o.verb == verbDecr
 	return frontend.TxnOptions{Atomicity: frontend.AtomicityEachKey, IsReadOnly: !o.writes(),

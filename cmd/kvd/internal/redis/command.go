@@ -90,8 +90,8 @@ type flags uint16
 
 const (
 	writes flags = 1 << iota
-	// loose commands may write unconditionally after a read in a non-linearizable bucket, and can
-	// then overwrite a concurrent write.
+	// loose commands may write unconditionally after a read in a non-linearizable bucket. They
+	// only delete what they have read, or change its expiry.
 	loose
 	// atomicWrite commands must be atomic across all their keys.
 	atomicWrite

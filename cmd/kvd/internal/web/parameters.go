@@ -84,7 +84,8 @@ func (h handler) writeOptions(r *http.Request) (o client.WriteOptions, err error
 		return o, err
 	}
 
-	if q.Has("ttl") {
+	isNever := r.Method == http.MethodPatch && q.Get("ttl") == ttlNever
+	if q.Has("ttl") && !isNever {
 		o.TTL, err = frontend.ParseLifetime(q.Get("ttl"))
 		if err != nil {
 			return o, badRequest("ttl=%s: %v", q.Get("ttl"), err)

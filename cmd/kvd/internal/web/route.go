@@ -51,6 +51,7 @@ var routes = []route{
 	{pathOfKey, readMethods, frontend.Read, handler.get, []string{"r", "sloppy"}},
 	{pathOfKey, []string{http.MethodPut}, frontend.Write, handler.put, writeParameters},
 	{pathOfKey, []string{http.MethodDelete}, frontend.Write, handler.delete, writeParameters},
+	{pathOfKey, []string{http.MethodPatch}, frontend.ReadWrite, handler.expire, writeParameters},
 	{pathOfCounter, post, frontend.ReadWrite, handler.add, []string{"ttl"}},
 	{pathOfTxn, post, frontend.User, handler.transact, nil},
 	{pathOfChanges, []string{http.MethodGet}, frontend.Read, handler.changes,

@@ -58,6 +58,14 @@ func (s checkedStore) delete(ctx context.Context, key []byte,
 	return s.unchecked.Delete(ctx, key, o)
 }
 
+func (s checkedStore) expire(ctx context.Context, key []byte,
+	o client.WriteOptions) (client.Written, error) {
+	if err := s.allow(frontend.ReadWrite, key); err != nil {
+		return client.Written{}, err
+	}
+	return s.unchecked.Expire(ctx, key, o)
+}
+
 func (s checkedStore) putIf(ctx context.Context, key, value []byte, when client.Condition,
 	o client.WriteOptions) (client.Written, error) {
 	if err := s.allow(frontend.ReadWrite, key); err != nil {

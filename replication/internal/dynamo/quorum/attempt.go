@@ -60,7 +60,8 @@ func (p *putOp) chooseCeiling(e *env.Env) bool {
 	// with a causal context to a bucket that keeps siblings cannot: it replaces only what its
 	// client has read. The ceiling must also leave room for a timestamp above the context and the
 	// floor.
-	mayReplaceNewer := !p.op.HasContext || e.Config.Policy(p.op.Key) == version.LastWriterWins
+	mayReplaceNewer := !p.op.HasContext || p.op.OnlyExpiry ||
+		e.Config.Policy(p.op.Key) == version.LastWriterWins
 	limit := stampAt(e.Now.WallMillis + env.SilentAfter.Milliseconds()) // the coordinator's ceiling
 	if mayReplaceNewer && limit > max(p.newest, p.floor()) && !p.exceedsSenderCeiling(limit) {
 		p.ceiling = limit
@@ -81,17 +82,20 @@ func (p *putOp) applyStampBounds(e *env.Env, x *replica.Work) {
 	// repeat therefore adds a marker to its causal context. That is a clock entry which identifies
 	// the abandoned value, so that a merge drops that value as replaced; see package version. An
 	// abandoned delete needs no marker, because a tombstone hides no sibling.
-	if !x.Tombstone && e.Config.Policy(x.Key) == version.KeepSiblings {
+	if !x.Tombstone && !p.op.OnlyExpiry && e.Config.Policy(x.Key) == version.KeepSiblings {
 		abandoned := version.Sibling{Value: x.Value, Expires: x.Expires, Stamp: p.floor()}
 		x.Seen = x.Seen.WithMarker(abandoned)
 	}
 }
 
 // ceilingExceeded handles a local write that has written nothing, because the key has a value at or
-// above the ceiling. The parameter found is the timestamp of that value.
-func (p *putOp) ceilingExceeded(e *env.Env, found version.Stamp) {
+// above the ceiling.
+func (p *putOp) ceilingExceeded(e *env.Env, above *replica.CeilingError) {
+	found := above.Found
 	isAttempt := p.op.Ceiling != 0
 	switch {
+	case p.second != nil && p.second.isOutranked() && !above.IsBlind:
+		p.repeatAbove(e, found) // secondround.go
 	case p.second != nil:
 		// This is the second round of a write without a causal context, which replaces the values
 		// that its first round has missed; see secondround.go. It has tried to write the value

@@ -11,13 +11,14 @@ import (
 	"kvd/replication/version"
 )
 
-// fetchOp reads one key of a write from the other owners, before the local write. Two kinds of
+// fetchOp reads one key of a write from the other owners, before the local write. Three kinds of
 // writes depend on what the coordinator may have missed:
 //
 //   - A write whose causal context is ahead of the local object could not replace its client's
 //     previous write; see version.Context. The local write merges what the owners have.
 //   - The repeat of a put must not undo a delete that has followed its first attempt; see
 //     replica.ErrDeletedMeanwhile.
+//   - A change of expiry needs the value that its client has read, and merges it likewise.
 //
 // A majority has every write that a quorum has acknowledged. A write that can succeed without a
 // majority waits only briefly for it, and any other is refused without one.
@@ -33,7 +34,7 @@ type fetchOp struct {
 // fetchState is the part of a putOp that its fetchOps share.
 type fetchState struct {
 	pending   int            // keys that are still being read
-	merged    version.Object // the responses, if the context has unread siblings
+	merged    version.Object // the responses, if the local write merges them
 	isDeleted bool           // an owner has a tombstone from after the first attempt
 	isPartial bool           // a majority was needed, and has not responded
 }
@@ -89,17 +90,27 @@ func (f *fetchOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 	if m.Ack == env.AckOK && (err == nil || len(m.Object) == 0) {
 		f.missing--
 	}
-	if len(p.seen.Unread) > 0 {
+	if len(p.seen.Unread) > 0 || p.op.OnlyExpiry {
 		p.fetched.merged = version.Merge(p.fetched.merged, theirs, e.Config.Policy(f.key))
 	}
 	isPut := !p.op.Tombstone || !bytes.Equal(f.key, p.op.Key)
-	if isPut && p.op.FirstSent != 0 && theirs.HasTombstoneAfter(p.op.FirstSent, p.seen) {
+	isRepeat := p.op.FirstSent != 0 && !p.op.OnlyExpiry
+	if isPut && isRepeat && theirs.HasTombstoneAfter(p.op.FirstSent, p.seen) {
 		p.fetched.isDeleted = true
 	}
 
-	if len(f.waiting) == 0 || (f.missing <= 0 && !p.seen.IsAheadOf(p.fetched.merged)) {
+	if len(f.waiting) == 0 || (f.missing <= 0 && !p.needsFurtherOwners()) {
 		f.end(e)
 	}
+}
+
+// needsFurtherOwners reports whether the responses so far lack what the causal context names.
+func (p *putOp) needsFurtherOwners() bool {
+	if !p.op.OnlyExpiry {
+		return p.seen.IsAheadOf(p.fetched.merged)
+	}
+	isMissing := func(d version.Dot) bool { return !p.fetched.merged.Clock.Covers(d) }
+	return slices.ContainsFunc(p.seen.Clock, isMissing)
 }
 
 // Wake gives up on the owners that have not responded, unless the write cannot do without them.

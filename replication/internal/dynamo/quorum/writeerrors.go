@@ -51,10 +51,14 @@ func (p *putOp) localWriteFailed(e *env.Env, err error) {
 		return
 	}
 	if above, ok := err.(*replica.CeilingError); ok { // the key has a newer value; see attempt.go
-		p.ceilingExceeded(e, above.Found)
+		p.ceilingExceeded(e, above)
 		return
 	}
-	if err == replica.ErrContextAhead {
+	if err == lsm.ErrNotFound && p.op.OnlyExpiry { // the value has expired since it was read
+		p.refuse(e, err)
+		return
+	}
+	if err == replica.ErrContextAhead && p.fetched == nil {
 		p.fetch(e)
 		return
 	}

@@ -24,6 +24,10 @@ func (p *putOp) startLocalWrite(e *env.Env, isReplica bool, expires uint64) {
 		w.HasFetched = true
 		w.Object = p.fetched.merged
 	}
+	w.MarksBlind = p.marksBlind(e) // secondround.go
+	if op.OnlyExpiry {
+		w.ChangesExpiryAt = max(e.Clocks.ExpiryTime(), 1)
+	}
 	p.addOthers(e, w) // the further keys of a batch; see batch.go
 	if p.second != nil {
 		p.second.fill(w) // from the findings of the first round; see secondround.go

@@ -75,6 +75,10 @@ func (c *change) assertUpdated(w, x *Work, s *version.Sibling, newest, ceiling v
 		invariants.Assert(s.Stamp > c.old.MaxStamp(),
 			"a write has a later timestamp than the values that it finds")
 	}
+	if w.ChangesExpiryAt != 0 {
+		invariants.Assert(!hasDot(&c.next, s.Dot), "a change of expiry adds no value")
+		return
+	}
 	if cas.IsCommitKey(c.key) {
 		return // a part of the context is ignored
 	}
@@ -99,8 +103,8 @@ func (c *change) assertMerged(theirs, next *version.Object) {
 		return
 	}
 	for _, s := range c.old.Siblings {
-		invariants.Assert(hasDot(next, s.Dot) || theirs.Clock.Covers(s.Dot),
-			"a merge drops only the values that the other object has seen")
+		invariants.Assert(hasDot(next, s.Dot) || theirs.Clock.Covers(s.Dot) || theirs.Outranks(s),
+			"a merge drops only the values that the other object has seen, or blind ones")
 	}
 }
 

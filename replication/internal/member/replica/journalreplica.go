@@ -105,7 +105,14 @@ func (st *objectStore) entryOf(wallMillis int64, key []byte, old version.Clock,
 	if st.isPaxos(key) {
 		return feed.NewChange(wallMillis, key, nil, nil)
 	}
-	return feed.NewChange(wallMillis, key, old, next.Siblings)
+	added := next.Siblings
+	if next.LastExpiryChange() != 0 { // the dot of such a change is only in the clock
+		added = nil
+		for _, dot := range next.Clock.Writes() {
+			added = append(added, version.Sibling{Dot: dot})
+		}
+	}
+	return feed.NewChange(wallMillis, key, old, added)
 }
 
 // applyTouched applies b, which adds no values, with an entry for each of the keys. It serves the

@@ -117,9 +117,15 @@ func (wr *writer) update(w *Work) error {
 			Tombstone: x.Tombstone,
 			Value:     x.Value,
 			Expires:   x.Expires,
+			IsBlind:   w.MarksBlind && c.policy == version.KeepSiblings && !cas.IsCommitKey(c.key),
 		}
 
-		if err := c.applyWrite(seen, s, wr.objects.placement.Load().N, x); err != nil {
+		if w.ChangesExpiryAt != 0 {
+			err = c.changeExpiry(s.Dot, s.Stamp, w)
+		} else {
+			err = c.applyWrite(seen, s, wr.objects.placement.Load().N, x)
+		}
+		if err != nil {
 			return err
 		}
 		if invariants.Enabled {
@@ -336,9 +342,10 @@ func (wr *writer) merge(w *Work) error {
 // isSameVersion reports whether two objects have the same encoding. It does not compare the bytes
 // of their values, which the dots identify.
 func isSameVersion(a, b *version.Object) bool {
-	return slices.Equal(a.Clock, b.Clock) &&
+	return slices.Equal(a.Clock, b.Clock) && a.ReplacedBlind == b.ReplacedBlind &&
 		slices.EqualFunc(a.Siblings, b.Siblings, func(x, y version.Sibling) bool {
-			return x.Dot == y.Dot && x.Emptied == y.Emptied
+			return x.Dot == y.Dot && x.Emptied == y.Emptied &&
+				x.ExpiryChanged == y.ExpiryChanged && x.Expires == y.Expires
 		})
 }
 

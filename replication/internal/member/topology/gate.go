@@ -22,6 +22,11 @@ func (tm *Manager) Gate(e *env.Env) *Gate { return &Gate{e, tm} }
 
 // MayBegin implements env.Gate.
 func (g *Gate) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) bool {
+	if err := op.CheckExpiryChange(g.env.Level()); err != nil {
+		g.env.Reject(from, err)
+		return false
+	}
+
 	expires := op.Ends()
 	isPlain := !op.Changes() || (op.Kind == wire.KindWrite && !expires)
 	if (!isPlain && awaitsLevel(g.env)) || (expires && g.env.Clocks.NeedsReadings()) {

@@ -1,0 +1,75 @@
+package node_test
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvprove/testnode"
+	"kvd/lsm"
+	"kvd/replication/client"
+	"kvd/replication/node"
+	"kvd/replication/wire"
+)
+
+func connectAtLevel(t *testing.T, hasNewFeatures bool) *client.ClusterClient {
+	db := testnode.OpenDB(t, "/db", lsm.Options{})
+	err := errors.Join(node.InitStandalone(db), node.ClaimStandalone(db))
+	if err == nil && hasNewFeatures {
+		_, err = node.RaiseLevel(db)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	n := node.New(db, node.Options{})
+	dial := func(string) (client.Caller, error) { return &testnode.Direct{Node: n}, nil }
+	c := client.NewClusterClient([]string{"here"}, dial, wire.ErrInDoubt)
+	t.Cleanup(func() { _ = c.Close() })
+	return c
+}
+
+func TestExpireWorksAtBothLevels(t *testing.T) {
+	for _, hasNewFeatures := range []bool{false, true} {
+		c, ctx := connectAtLevel(t, hasNewFeatures), t.Context()
+		for _, key := range [][]byte{[]byte("k"), []byte("atomic/k")} {
+			if _, err := c.Expire(ctx, key, client.WriteOptions{}); err != lsm.ErrNotFound {
+				t.Errorf("%s is absent: %v", key, err)
+			}
+			if _, err := c.Put(ctx, key, []byte("v"), client.WriteOptions{}); err != nil {
+				t.Fatal(err)
+			}
+			for _, ttl := range []time.Duration{time.Hour, 0, time.Minute} {
+				_, err := c.Expire(ctx, key, client.WriteOptions{TTL: ttl})
+				v, readErr := c.Get(ctx, key, client.ReadOptions{Detail: true})
+				if err != nil || readErr != nil || len(v.All) != 1 || v.TTL.Round(time.Minute) != ttl {
+					t.Errorf("%s, %v: %q for %v, %v, %v", key, ttl, v.All, v.TTL, err, readErr)
+				}
+			}
+		}
+	}
+}
+
+func TestExpireUndoesNoDelete(t *testing.T) {
+	c, ctx := connectAtLevel(t, true), t.Context()
+	hour := client.WriteOptions{TTL: time.Hour}
+	for _, name := range []string{"change first", "delete first", "atomic/delete first"} {
+		key := []byte(name)
+		_, err := c.Put(ctx, key, []byte("v"), client.WriteOptions{TTL: time.Minute})
+		read, readErr := c.Get(ctx, key, client.ReadOptions{})
+		if name == "change first" {
+			_, changeErr := c.Expire(ctx, key, hour)
+			err = errors.Join(err, changeErr)
+		}
+		_, deleteErr := c.Delete(ctx, key, client.WriteOptions{Context: read.Context})
+		if err := errors.Join(err, readErr, deleteErr); err != nil {
+			t.Fatal(err)
+		}
+
+		if _, err := c.ExpireRead(ctx, key, read, hour); err != lsm.ErrNotFound {
+			t.Errorf("%s: %v", key, err)
+		}
+		if v, err := c.Get(ctx, key, client.ReadOptions{}); err != nil || len(v.All) > 0 {
+			t.Errorf("%s has %q, %v", key, v.All, err)
+		}
+	}
+}
