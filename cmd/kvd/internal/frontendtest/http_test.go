@@ -1,6 +1,7 @@
 package frontendtest
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"net/http"
@@ -15,6 +16,7 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 type httpResult struct {
@@ -121,11 +123,26 @@ func TestClientThatNeverReadsKeepsWritingAfterAConflict(t *testing.T) {
 	}
 }
 
-func TestHTTPCanRequireAStrictQuorum(t *testing.T) {
+func TestRequestChoosesASloppyQuorum(t *testing.T) { checkChoiceOfQuorum(t, "", 5) }
+func TestBucketChoosesASloppyQuorum(t *testing.T)  { checkChoiceOfQuorum(t, "cart", 2) }
+
+// checkChoiceOfQuorum kills two replicas of a key. byDefault is the class of the status of a request
+// that leaves the choice to the bucket.
+func checkChoiceOfQuorum(t *testing.T, sloppyBucket string, byDefault int) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const key = "cart/{7}"
 		c := startCluster(t, 1, 5, noFaults)
+		if sloppyBucket != "" {
+			change := ring.Change{Do: ring.Configure,
+				Settings: ring.Settings{ring.SloppySetting(sloppyBucket): ring.SloppyOn}}
+			admin := c.process(0).store.(*faultyStore).Store.(interface {
+				MembersOrSelf(context.Context, *ring.Change, bool) (wire.ClusterMembers, error)
+			})
+			if _, err := admin.MembersOrSelf(t.Context(), &change, false); err != nil {
+				t.Fatal(err)
+			}
+		}
 		w, err := c.process(0).store.Put(t.Context(), []byte(key), nil, client.WriteOptions{Level: ring.All})
 		if err != nil {
 			t.Fatal(err)
@@ -146,11 +163,21 @@ func TestHTTPCanRequireAStrictQuorum(t *testing.T) {
 			{"GET", "?prefix=" + key + "&"},
 			{"DELETE", "/" + key + "?w=2&"},
 		} {
-			for sloppy, class := range map[string]int{"": 2, "sloppy=true": 2, "sloppy=false": 5, "sloppy=no": 4} {
-				if r := survivor.callHTTP(t, q[0], q[1]+sloppy, q[2], ""); r.status/100 != class {
+			for sloppy, class := range map[string]int{"": byDefault, "sloppy=true": 2, "sloppy=false": 5, "sloppy=no": 4} {
+				r := survivor.callHTTP(t, q[0], q[1]+sloppy, q[2], "")
+				if r.status/100 != class || (r.status == 503 && sloppy == "" && !strings.Contains(r.body, "sloppy=true")) {
 					t.Errorf("%s %s%s: %+v", q[0], q[1], sloppy, r)
 				}
 			}
+		}
+
+		// A sloppy range delete could report success, and leave keys.
+		if r := survivor.callHTTP(t, "DELETE", "?sloppy=true&prefix="+key, "", ""); r.status != 503 {
+			t.Errorf("range delete over HTTP: %+v", r)
+		}
+		if _, err := survivor.store.DeleteRangeFunc(t.Context(), []byte(key), []byte(key+"z"),
+			client.WriteOptions{}, func([][]byte) error { return nil }); err == nil {
+			t.Error("a range delete has succeeded without a quorum")
 		}
 	})
 }

@@ -20,7 +20,7 @@ import (
 var applicationBuckets = []string{"siblings", "lww", "linearizable"}
 
 // newApplicationCluster starts three nodes with all front ends, and waits until each of them can write to all
-// replicas. Three nodes have no fallback replicas, so their default quorums are strict.
+// replicas.
 func newApplicationCluster(t *testing.T) *chaosCluster {
 	t.Helper()
 	c := emptyChaosCluster(t, drawSeed(t))
