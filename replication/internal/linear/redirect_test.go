@@ -113,3 +113,36 @@ func TestOwnerThatCannotTakeOverIsPassedOver(t *testing.T) {
 		}
 	}
 }
+
+// The leader reaches only the entry node, which misses its first resignation. During a move, the
+// entry node drops one that has an older partition epoch.
+func TestLostResignationIsRepeated(t *testing.T) {
+	const key = "atomic/k"
+	s := sim.AtomicCluster(t, 4, 3)
+	owners, others := s.Owners(key)
+	leader, entry := owners[0], others[0]
+	if _, err := s.CallRaw(entry, incrementOp(key)); err != nil {
+		t.Fatal(err)
+	}
+	for _, n := range owners[1:] {
+		s.Net.Cut(leader.Name, n.Name)
+		s.Net.Cut(n.Name, leader.Name)
+		leader.LinkBreaks(n)
+		n.LinkBreaks(leader)
+	}
+	for lacksQuorum := false; !lacksQuorum; s.RunFor(100 * time.Millisecond) { // each call probes
+		leader.Do(func(c *sim.Core) { lacksQuorum = c.Env.LacksQuorum(ring.PartitionOf([]byte(key))) })
+	}
+
+	s.Net.Cut(leader.Name, entry.Name)
+	s.Net.After(5*time.Millisecond, func() {
+		s.Net.Heal()
+		for _, n := range owners[1:] {
+			s.Net.Cut(leader.Name, n.Name)
+			s.Net.Cut(n.Name, leader.Name)
+		}
+	})
+	if _, err := s.CallRaw(entry, incrementOp(key)); err != nil {
+		t.Error(err)
+	}
+}
