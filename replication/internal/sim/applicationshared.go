@@ -4,12 +4,13 @@ import (
 	"fmt"
 	"time"
 
+	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
 // This file has what an application does beside its own reads and writes (application.go), and
-// concurrently with them: it adds to a key that all applications share.
+// concurrently with them: it adds to a key that all applications share, and changes expiry times.
 
 // cartKey is the key that all applications write, if their bucket keeps siblings.
 const cartKey = "{cart}"
@@ -102,7 +103,8 @@ func (w *cartWriter) checkCart(values []string) (latest int) {
 	if latest < w.acknowledged {
 		s.Failf("S17: the cart %q lacks the item %d of %s", values, w.acknowledged, w.name)
 	}
-	if latest < w.seen && w.seenAt == s.crashCount() {
+	// A sloppy listing repairs nothing, so what it has returned may go back.
+	if latest < w.seen && w.seenAt == s.crashCount() && !s.Setup.Sloppy {
 		s.Failf("S17: the cart %q has gone back from the item %d of %s", values, w.seen, w.name)
 	}
 	return latest
@@ -114,4 +116,39 @@ func (s *Cluster) crashCount() (n uint64) {
 		n += uint64(node.Process)
 	}
 	return n
+}
+
+// touch changes the expiry of one of the application's keys, as the Go client does, to a time that
+// no simulation reaches. The History of the key shows if that undoes a write or a delete.
+func (a *application) touch() {
+	key := a.keys[a.rng.IntN(len(a.keys))]
+	send := func(op *wire.Op) {
+		op.Expires = uint64(fixture.WallMillis + (24*time.Hour + a.sim.Net.Now()).Milliseconds())
+		a.call(op, func(_ uint64, _ []byte, err error) {
+			if err == nil {
+				a.sim.Counters["changes of expiry"]++
+			}
+			a.after(300*time.Millisecond, a.touch)
+		})
+	}
+
+	if a.sim.Setup.CAS {
+		op := a.quorumOp(wire.KindChange, key)
+		op.Make = wire.Change{Do: wire.DoExpire, If: wire.IfPresent}
+		send(op)
+		return
+	}
+
+	a.call(a.quorumOp(wire.KindRead, key), func(_ uint64, body []byte, _ error) {
+		response, err := wire.DecodeOpResponse(body, true)
+		if err != nil || len(response.Values) == 0 {
+			a.after(300*time.Millisecond, a.touch)
+			return
+		}
+		op := a.quorumOp(wire.KindWrite, key)
+		op.OnlyExpiry = true
+		op.HasContext = true
+		op.Context = response.Context
+		send(op)
+	})
 }
