@@ -163,9 +163,11 @@ func checkChoiceOfQuorum(t *testing.T, sloppyBucket string, byDefault int) {
 			{"GET", "?prefix=" + key + "&"},
 			{"DELETE", "/" + key + "?w=2&"},
 		} {
-			for sloppy, class := range map[string]int{"": byDefault, "sloppy=true": 2, "sloppy=false": 5, "sloppy=no": 4} {
+			classes := map[string]int{"": byDefault, "sloppy=true": 2, "sloppy=false": 5, "sloppy=no": 4}
+			for sloppy, class := range classes {
 				r := survivor.callHTTP(t, q[0], q[1]+sloppy, q[2], "")
-				if r.status/100 != class || (r.status == 503 && sloppy == "" && !strings.Contains(r.body, "sloppy=true")) {
+				lacksHint := r.status == 503 && sloppy == "" && !strings.Contains(r.body, "sloppy=true")
+				if r.status/100 != class || lacksHint {
 					t.Errorf("%s %s%s: %+v", q[0], q[1], sloppy, r)
 				}
 			}
