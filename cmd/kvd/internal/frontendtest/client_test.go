@@ -162,6 +162,8 @@ func (c command) encodeHTTP(words []string) string {
 		for pair := range slices.Chunk(words[1:], 2) {
 			body += fmt.Sprintf(`{"key":"%s/%s","value":"%s"}`+"\n", atomicBucket, pair[0], pair[1])
 		}
+	case "PATCH":
+		path += "?ttl=" + words[2]
 	case "PUT":
 		if body = words[2]; hoursOf(strings.Fields(c.line)) > 0 {
 			path += "?ttl=" + words[3]

@@ -56,6 +56,7 @@ var writeCommands = map[protocol][]string{
 	viaHTTP: {
 		"PUT a 7", "PUT a 7 2h:s", "PUT a 7 If-None-Match:*", "PUT a 7 If-Match:*", "PUT a 7 If-Match:$version",
 		"DELETE a", "DELETE a If-Match:*", "DELETE a If-Match:$version", "DELETE a PREFIX", "POST a 7 b 8",
+		"PATCH a 2h:s",
 	},
 }
 

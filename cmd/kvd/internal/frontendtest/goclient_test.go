@@ -195,6 +195,13 @@ var goMethods = map[string][]goMethod{"": {
 		_, err := g.Expire(g.ctx, g.a, twoHours)
 		return "1", err
 	}},
+	{"ExpireRead", "EXPIRE a 2h:s", func(g goCall) (string, error) {
+		v, err := g.Get(g.ctx, g.a, plainRead)
+		if err == nil && len(v.All) > 0 {
+			_, err = g.ExpireRead(g.ctx, g.a, v, twoHours)
+		}
+		return "1", err
+	}},
 	{"Apply", "MSET a 7 b 8", func(g goCall) (string, error) {
 		var batch kv.Batch
 		batch.Put(g.a, g.value("7"))

@@ -557,6 +557,10 @@ func (s *state) http(method string, args []string, seen string) string {
 		return "412"
 	case method == "PUT":
 		*e = entry{text, args[1], hoursOf(args)}
+	case method == "PATCH" && e.kind == absent:
+		return "nil"
+	case method == "PATCH":
+		s.redis("EXPIRE", args)
 	case method == "DELETE":
 		*e = entry{}
 	default:

@@ -221,7 +221,6 @@ func httpOperations() (all []operation) {
 	add("HEAD /v1/kv/@a", "GET a => ^", (*trial).callHTTP)
 	add("GET /v1/kv?prefix=@a", `GET a => \{"key":"\w+/a","value":"10","expires":"[^"]+"\}`, (*trial).callHTTP)
 	add("HEAD /v1/kv?prefix=@a", "GET a => ^", (*trial).callHTTP)
-	add("PATCH /v1/kv/@a?ttl=2h", "EXPIRE a 2h:s", (*trial).callHTTP)
 	add("POST /v1/counter/@a 3", "INCRBY a 3", (*trial).callHTTP)
 	add(`POST /v1/txn {"reads":[{"key":"@a"}],"writes":[{"key":"@a","value":"7"}]}`, "GETSET a 7",
 		func(t *trial, line string) reply {

@@ -121,6 +121,19 @@ func (s *faultyStore) Put(ctx context.Context, key, value []byte, o client.Write
 	})
 }
 
+func (s *faultyStore) Expire(ctx context.Context, key []byte, o client.WriteOptions) (client.Written, error) {
+	return run(ctx, s, storeCall{"Expire", string(key), true}, func(*fault) (client.Written, error) {
+		return s.Store.Expire(ctx, key, o)
+	})
+}
+
+func (s *faultyStore) ExpireRead(ctx context.Context, key []byte, v client.Values,
+	o client.WriteOptions) (client.Written, error) {
+	return run(ctx, s, storeCall{"ExpireRead", string(key), true}, func(*fault) (client.Written, error) {
+		return s.Store.ExpireRead(ctx, key, v, o)
+	})
+}
+
 // PutAll fails pair by pair, as that of a cluster does.
 func (s *faultyStore) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions, done func(int)) error {
 	errs := make([]error, len(pairs))
