@@ -15,8 +15,9 @@ func TestLevelByteCarriesSloppy(t *testing.T) {
 				got, err := DecodeOp(op.Encode())
 				_, wantErr := op.Level.Need(ring.MaxReplicas)
 				_, gotErr := got.Level.Need(ring.MaxReplicas)
-				if err != nil || got.Sloppy != isSloppy || (got.Level != op.Level && (wantErr == nil || gotErr == nil)) {
-					t.Fatalf("%v at %d, sloppy: %v: decoded as %d, %v, %v", kind, level, isSloppy, got.Level, got.Sloppy, err)
+				isEquivalent := got.Level == op.Level || (wantErr != nil && gotErr != nil)
+				if err != nil || got.Sloppy != isSloppy || !isEquivalent {
+					t.Fatalf("%+v is decoded as %+v, %v", op, got, err)
 				}
 			}
 		}
@@ -29,12 +30,14 @@ func TestLevelByteCarriesSloppy(t *testing.T) {
 }
 
 func TestSloppyMarkIsSentOnlyToCurrentNodes(t *testing.T) {
-	members := []RingMember{{Addr: "current", Level: ring.Features}, {Addr: "old", Level: ring.BaseLevel}, {Addr: "down"}}
+	members := []RingMember{{Addr: "current", Level: ring.Features}, {Addr: "old", Level: ring.BaseLevel},
+		{Addr: "down"}}
 	for _, m := range members {
 		risen := Ring{Level: ring.Features, Members: members}
 		upgrading := Ring{Level: ring.BaseLevel, Members: members} // each node may return to 1.2
 		isNew := Ring{Level: ring.BaseLevel, Members: members, IsNew: true}
-		if !risen.TakesSloppy(m.Addr) || upgrading.TakesSloppy(m.Addr) || isNew.TakesSloppy(m.Addr) != (m.Addr == "current") {
+		if !risen.TakesSloppy(m.Addr) || upgrading.TakesSloppy(m.Addr) ||
+			isNew.TakesSloppy(m.Addr) != (m.Addr == "current") {
 			t.Errorf("wrong result for the node %q", m.Addr)
 		}
 	}

@@ -74,7 +74,8 @@ func TestFallbacksOfSilentOwnersDoNotCount(t *testing.T) {
 	s := sim.QuietCluster(t, 5, env.Switches{})
 	owners, others := s.Owners("k")
 	owners[1].Paused, owners[2].Paused = true, true
-	if _, err := s.Put(owners[0], "k", "v", ring.Quorum, false); !errors.Is(err, wire.ErrInDoubt) || !others[0].Has("k") {
+	_, err := s.Put(owners[0], "k", "v", ring.Quorum, false)
+	if !errors.Is(err, wire.ErrInDoubt) || !others[0].Has("k") {
 		t.Errorf("a write that one owner has: %v; on a fallback replica: %v", err, others[0].Has("k"))
 	}
 	if v, err := s.Get(owners[0], "k", ring.Quorum); !isUnavailable(err) {
