@@ -13,6 +13,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/cmd/kvprove/simnet"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -85,6 +86,26 @@ func TestETagOfAWriteCoversNoUnseenSibling(t *testing.T) {
 	f := startFrontEnds(t, frontend.Options{Store: frontend.Standalone(storetest.Node(t))})
 	defer f.close()
 	check(t, f, "/cart", "QUORUM")
+}
+
+func TestETagOfAWriteCoversNoUnseenSiblingWhileTheLevelIsHeld(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := &simCluster{t: t, holdsLevel: true, inject: noFaults, net: simnet.New(1), processes: make([]*process, 3)}
+		f := c.bootstrap().process(0).frontEnds
+		tag := f.callHTTP(t, "PUT", "/cart", "empty", "").etag
+		f.callHTTP(t, "PUT", "/cart", "of another client", tag)
+		for _, value := range []string{"ham", "jam"} {
+			r := f.callHTTP(t, "PUT", "/cart", value, tag)
+			if r.status != http.StatusNoContent || !r.hasSiblings || r.etag != tag {
+				t.Fatalf("%s: %+v", value, r)
+			}
+			tag = r.etag
+		}
+		if r := f.callHTTP(t, "GET", "/cart", "", ""); !strings.Contains(r.body, "of another client") {
+			t.Errorf("the unread value is gone: %+v", r)
+		}
+	})
 }
 
 func TestEmptyIfMatchReplacesNothing(t *testing.T) {

@@ -10,7 +10,6 @@ import (
 	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
-	"kvd/replication/version"
 )
 
 // get responds with the value of a key, or with all its siblings.
@@ -85,7 +84,7 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 	}
 	o.Context = m.context
 	o.IdempotencyKey = idempotencyKeyOf(r)
-	return written(w)(h.store.put(ctx, h.key, value, o))
+	return h.writtenWithContext(ctx, w, m, value)(h.store.put(ctx, h.key, value, o))
 }
 
 func isMultipart(r *http.Request) bool {
@@ -119,7 +118,7 @@ func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 	}
 	o.Context = m.context
 	o.IdempotencyKey = idempotencyKeyOf(r)
-	return written(w)(h.store.delete(ctx, h.key, o))
+	return h.writtenWithContext(ctx, w, m)(h.store.delete(ctx, h.key, o))
 }
 
 // writeContext limits the total time of a write that may take several requests to the store. For a
@@ -136,13 +135,28 @@ func writeContext(r *http.Request, m match) (context.Context, context.CancelFunc
 func written(w http.ResponseWriter) func(client.Written, error) error {
 	return func(done client.Written, err error) error {
 		if err == nil {
-			if version.HasUnread(done.Context) {
-				w.Header().Set("Unread-Siblings", "true")
-			}
 			setETag(w, tagOf(done.Context, done.Version))
 			w.WriteHeader(http.StatusNoContent)
 		}
 		return err
+	}
+}
+
+// writtenWithContext is [written] for a write whose If-Match may hold a causal context. The ETag is
+// then the context for the client's next write; see frontend.NextContext. The parameter own holds
+// the value of a put, and is empty for a delete.
+func (h handler) writtenWithContext(ctx context.Context, w http.ResponseWriter, m match,
+	own ...[]byte) func(client.Written, error) error {
+	return func(done client.Written, err error) error {
+		if err != nil {
+			return err
+		}
+		next, mayHaveSiblings := h.store.nextContext(ctx, h.key, m.context, done, own...)
+		if mayHaveSiblings {
+			w.Header().Set("Unread-Siblings", "true")
+		}
+		done.Context = next
+		return written(w)(done, nil)
 	}
 }
 

@@ -66,6 +66,14 @@ func (s checkedStore) expire(ctx context.Context, key []byte,
 	return s.unchecked.Expire(ctx, key, o)
 }
 
+// nextContext returns the causal context for the client's next write of key, after a write that was
+// permitted; see frontend.NextContext. It may read the key, but needs no right to do so, because it
+// returns no value.
+func (s checkedStore) nextContext(ctx context.Context, key, sent []byte, w client.Written,
+	own ...[]byte) (next []byte, mayHaveSiblings bool) {
+	return frontend.NextContext(ctx, s.unchecked, key, sent, w, own...)
+}
+
 func (s checkedStore) putIf(ctx context.Context, key, value []byte, when client.Condition,
 	o client.WriteOptions) (client.Written, error) {
 	if err := s.allow(frontend.ReadWrite, key); err != nil {
