@@ -9,7 +9,9 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -181,14 +183,21 @@ func TestListingDuringAMoveRepairsTheNewOwner(t *testing.T) {
 			s, part := m.Cluster, ring.PartitionOf([]byte("{t}"))
 			owners, others := s.Owners("{t}")
 			stays, down, leaves, joins := owners[0], owners[1], owners[2], others[0]
-			want := numbered("{t}%d", 10, "v")
-			writeWithout(t, s, stays, want, down, joins)
+			writeWithout(t, s, stays, map[string]string{"{t}early": "v"})
 			m.Change(t, func(p ring.Partition, o *ring.Ownership) {
 				if p == part {
 					o.To = []ring.NodeID{stays.ID, down.ID, joins.ID}
 					o.Phase = ring.Copying
 				}
 			})
+			s.RunFor(5 * time.Second)
+
+			// This write has reached two owners after the stream to the new one.
+			want := map[string]string{"{t}early": "v", "{t}late": "v"}
+			o := stays.Disk.Live.Object(part, []byte("{t}early"))
+			late := simdisk.Pair{Key: replica.DataKey(part, []byte("{t}late")), Value: o.AppendTo(nil)}
+			stays.Disk.Live.Apply(late)
+			leaves.Disk.Live.Apply(late)
 			down.Crash()
 			wantListed(t, s, leaves, list, want)
 			for key := range want {
