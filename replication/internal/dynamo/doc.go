@@ -14,7 +14,7 @@
 //	quorum writes               quorum/write.go             coordinates a put or a delete
 //	quorum reads                quorum/read.go              coordinates a get
 //	read repair                 quorum/readrepair.go        updates the stale replicas of a read
-//	sloppy quorum               quorum/writetarget.go       stands in for owners that are down
+//	sloppy quorum               quorum/writetarget.go       replaces owners that are down
 //	hinted handoff              repair/hintedhandoff.go     delivers the writes that they missed
 //	Merkle trees                ../../ring/merkle.go        summarizes a partition
 //	anti-entropy                repair/antientropy.go       compares the trees of replicas
