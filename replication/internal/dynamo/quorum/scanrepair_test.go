@@ -199,7 +199,7 @@ func TestListingDuringAMoveRepairsTheNewOwner(t *testing.T) {
 			stays.Disk.Live.Apply(late)
 			leaves.Disk.Live.Apply(late)
 			down.Crash()
-			wantListed(t, s, leaves, list, want)
+			wantListed(t, s, stays, list, want)
 			for key := range want {
 				if len(joins.Disk.Durable.Object(part, []byte(key)).Siblings) == 0 {
 					t.Errorf("the new owner lacks %s", key)

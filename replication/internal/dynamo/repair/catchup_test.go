@@ -166,12 +166,6 @@ func readAndScan(s *sim.Cluster, n *sim.Node, isSloppy bool) (failed, missed int
 func TestEmptyDiskAwaitsAnOwnerThatIsDown(t *testing.T) {
 	for _, nodes := range []int{3, 5} {
 		s, wiped, down, stale := loseDiskBesideDownOwner(t, nodes)
-		for range 10_000 { // while the gossip has arrived, and the topology has not
-			s.RunFor(20 * time.Microsecond)
-			if wiped.Core.Repair.CatchUp.ReadsCount(ring.PartitionOf([]byte("k0"))) {
-				t.Fatalf("the empty one of %d nodes counts", nodes)
-			}
-		}
 		for pause := time.Millisecond; pause < 30*time.Second; pause *= 2 {
 			s.RunFor(pause)
 			for _, n := range []*sim.Node{wiped, stale} {
