@@ -106,6 +106,7 @@ func TestSoleHintReachesAllReplicasAfterTheFactorIsRaised(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
 	s := sim.ChangingCluster(t, 3, 1)
+	s.MakeSloppy(t)
 	owners, others := s.Owners("k")
 	owners[0].Crash()
 	s.RunFor(20 * time.Second)
