@@ -73,3 +73,47 @@ func TestExpireUndoesNoDelete(t *testing.T) {
 		}
 	}
 }
+
+func TestContextOfExpireCoversNoUnreadValue(t *testing.T) {
+	for _, hasNewFeatures := range []bool{false, true} {
+		c, ctx, key := connectAtLevel(t, hasNewFeatures), t.Context(), []byte("k")
+		must := func(w client.Written, err error) []byte {
+			t.Helper()
+			if err != nil {
+				t.Fatal(err)
+			}
+			return w.Context
+		}
+		read := func() client.Values {
+			t.Helper()
+			v, err := c.Get(ctx, key, client.ReadOptions{})
+			must(client.Written{}, err)
+			return v
+		}
+		// Each expiry differs from the one before, so that a value that is written back changes.
+		ttl := time.Hour
+		expireAndPut := func(seen []byte, value string) {
+			t.Helper()
+			ttl += time.Hour
+			seen = must(c.Expire(ctx, key, client.WriteOptions{TTL: ttl, Context: seen}))
+			must(c.Put(ctx, key, []byte(value), client.WriteOptions{Context: seen}))
+		}
+
+		must(c.Put(ctx, key, []byte("first"), client.WriteOptions{}))
+		if got := must(c.Expire(ctx, key, client.WriteOptions{TTL: ttl})); got != nil {
+			t.Errorf("new features %v: a caller that has read nothing gets %x", hasNewFeatures, got)
+		}
+
+		expireAndPut(read().Context, "second")
+		stale := read()
+		if len(stale.All) != 1 {
+			t.Fatalf("new features %v: the value that was read remains: %q", hasNewFeatures, stale.All)
+		}
+
+		must(c.Put(ctx, key, []byte("unread"), client.WriteOptions{}))
+		expireAndPut(stale.Context, "third")
+		if v := read(); len(v.All) != 2 {
+			t.Errorf("new features %v: the values are %q", hasNewFeatures, v.All)
+		}
+	}
+}

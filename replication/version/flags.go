@@ -6,25 +6,20 @@ import (
 	"kvd/replication/fields"
 )
 
-// Formats 3 and 4 are formats 1 and 2 with flags, for what needs the feature level of version 2.0.
-// An object uses them only if one of its flags is set. The flags take the low bits of two small
-// numbers, so a blind write is no larger than another:
+// Formats 3 and 4 are formats 1 and 2 with a flag for each sibling, which says whether its expiry
+// has been changed. They need the feature level of version 2.0, and an object uses them only if a
+// flag is set. The flag c is the lowest bit of the sibling's first number:
 //
-//	number of siblings × 2 + r      if r is 1, Object.ReplacedBlind follows: actor index, stamp
-//	actor index × 4 + 2 × c + b     b is Sibling.IsBlind
+//	actor index × 2 + c
 //
 // If c is 1, the timestamp of the sibling is followed by Sibling.ExpiryChanged as a uvarint, and by
-// Sibling.HadExpiry as a byte. This example is the blind write of the value "v", as the first write
-// of actor 0x0000000200000001:
+// Sibling.HadExpiry as a byte. This example is the value "v", as the first write of actor
+// 0x0000000200000001, after that actor has removed its expiry at timestamp 6:
 //
-//	03 01 0100000002000000 01 02 01 01 00 02 76
+//	03 01 0100000002000000 02 01 01 01 00 06 01 02 76
 const (
 	flaggedFormat         = 3
 	flaggedExpiringFormat = 4
-
-	flagBlind         = 1
-	flagExpiryChanged = 2
-	siblingFlagBits   = 2
 )
 
 func hasFlags(format byte) bool { return format >= flaggedFormat }
@@ -35,12 +30,11 @@ func isExpiring(format byte) bool {
 
 // format returns the oldest format that can represent the object.
 func (o *Object) format() byte {
-	expires := false
-	isFlagged := o.ReplacedBlind != Rank{}
+	expires, isFlagged := false, false
 	for i := range o.Siblings {
 		s := &o.Siblings[i]
 		expires = expires || s.Expires != 0
-		isFlagged = isFlagged || s.IsBlind || s.ExpiryChanged != 0
+		isFlagged = isFlagged || s.ExpiryChanged != 0
 	}
 
 	switch {
@@ -61,45 +55,12 @@ func bitOf(isSet bool) uint64 {
 	return 0
 }
 
-// appendHead appends everything that precedes the siblings.
-func (o *Object) appendHead(dst []byte, format byte) []byte {
-	dst = appendClock(append(dst, format), o.Clock)
-	n := uint64(len(o.Siblings))
-	if !hasFlags(format) {
-		return binary.AppendUvarint(dst, n)
-	}
-
-	hasRank := o.ReplacedBlind != Rank{}
-	dst = binary.AppendUvarint(dst, n<<1|bitOf(hasRank))
-	if hasRank {
-		dst = binary.AppendUvarint(dst, uint64(o.Clock.indexOf(o.ReplacedBlind.Actor)))
-		dst = binary.AppendUvarint(dst, uint64(o.ReplacedBlind.Stamp))
-	}
-	return dst
-}
-
-// decodeCount decodes what follows the clock in appendHead, and returns the number of siblings.
-func (o *Object) decodeCount(d *fields.Decoder, format byte) uint64 {
-	n := d.Uvarint()
-	if !hasFlags(format) {
-		return n
-	}
-	if n&1 != 0 {
-		o.ReplacedBlind.Actor = o.entryAt(d, d.Uvarint()).Actor
-		o.ReplacedBlind.Stamp = Stamp(d.Uvarint())
-		if o.ReplacedBlind == (Rank{}) {
-			d.Fail("empty rank")
-		}
-	}
-	return n >> 1
-}
-
-// appendHeader appends the dot, the flags and the timestamps of a sibling.
+// appendHeader appends the dot, the flag and the timestamps of a sibling. The actor is encoded as
+// an index into the clock.
 func (o *Object) appendHeader(dst []byte, s *Sibling, format byte) []byte {
 	first := uint64(o.Clock.indexOf(s.Dot.Actor))
 	if hasFlags(format) {
-		first = first<<siblingFlagBits | flagBlind*bitOf(s.IsBlind) |
-			flagExpiryChanged*bitOf(s.ExpiryChanged != 0)
+		first = first<<1 | bitOf(s.ExpiryChanged != 0)
 	}
 	dst = binary.AppendUvarint(dst, first)
 	dst = binary.AppendUvarint(dst, s.Dot.Seq)
@@ -112,20 +73,23 @@ func (o *Object) appendHeader(dst []byte, s *Sibling, format byte) []byte {
 
 // decodeHeader reverses appendHeader.
 func (o *Object) decodeHeader(d *fields.Decoder, s *Sibling, format byte) {
-	index, flags := d.Uvarint(), uint64(0)
+	index, isChanged := d.Uvarint(), false
 	if hasFlags(format) {
-		index, flags = index>>siblingFlagBits, index&(1<<siblingFlagBits-1)
+		index, isChanged = index>>1, index&1 != 0
+	}
+	if index >= uint64(len(o.Clock)) {
+		d.Fail("sibling of an unknown actor")
+		return
 	}
 
-	entry := o.entryAt(d, index)
+	entry := o.Clock[index]
 	s.Dot = Dot{entry.Actor, d.Uvarint()}
 	if s.Dot.Seq == 0 || s.Dot.Seq > entry.Seq {
 		d.Fail("sibling that the clock does not cover")
 	}
 
 	s.Stamp = Stamp(d.Uvarint())
-	s.IsBlind = flags&flagBlind != 0
-	if flags&flagExpiryChanged != 0 {
+	if isChanged {
 		s.ExpiryChanged = Stamp(d.Uvarint())
 		hadExpiry := d.Byte()
 		s.HadExpiry = hadExpiry == 1

@@ -16,8 +16,8 @@ import (
 // stale replica to discard that write.
 
 // Stamp is a hybrid logical clock timestamp (Kulkarni et al., 2014): Unix milliseconds in the high
-// 48 bits, and a counter in the low 16 bits. It selects the winner among concurrent writes that are
-// blind or under LastWriterWins, and orders siblings for display. It does not determine causality.
+// 48 bits, and a counter in the low 16 bits. It selects the winner among concurrent writes under
+// LastWriterWins, and orders siblings for display. It does not determine causality.
 type Stamp uint64
 
 // Sibling is a write that no other write has replaced.
@@ -33,7 +33,6 @@ type Sibling struct {
 	HadExpiry     bool
 
 	Tombstone bool // the write is a delete, and has no value
-	IsBlind   bool // a concurrent blind write with a higher rank replaces it; see blind.go
 	// HidesExpiry means that Expires is from the default TTL of a cache; see VisibleExpiry.
 	HidesExpiry bool
 	Emptied     bool // the value has expired and its bytes were purged; see expiry.go
@@ -44,8 +43,6 @@ type Sibling struct {
 type Object struct {
 	Clock    Clock
 	Siblings []Sibling
-	// ReplacedBlind is [Object.LastBlind] if no sibling has that rank, and otherwise zero.
-	ReplacedBlind Rank
 }
 
 // Policy determines how concurrent writes to a key are resolved.
@@ -160,7 +157,8 @@ func (ar *Arena) Merge(a, b Object, p Policy) Object {
 		}
 	}
 
-	o.settle(a.LastBlind().max(b.LastBlind()), p)
+	o.applyMarkers() // drops earlier attempts of a repeated write; see marker.go
+	o.applyPolicy(p)
 	return o
 }
 
@@ -186,7 +184,8 @@ func (ar *Arena) Update(o Object, seen Clock, s Sibling, p Policy) Object {
 	})
 	next.Siblings = slices.Insert(next.Siblings, at, s)
 
-	next.settle(o.LastBlind().max(s.rank()), p)
+	next.applyMarkers()
+	next.applyPolicy(p)
 	return next
 }
 
@@ -250,9 +249,8 @@ func (o Object) Deleted() bool {
 	return len(o.Siblings) > 0
 }
 
-// MaxStamp returns the highest timestamp of a write that the object knows.
-func (o Object) MaxStamp() Stamp {
-	m := o.ReplacedBlind.Stamp
+// MaxStamp returns the highest timestamp among the siblings.
+func (o Object) MaxStamp() (m Stamp) {
 	for _, s := range o.Siblings {
 		m = max(m, s.Stamp)
 	}
@@ -287,13 +285,10 @@ func (o Object) AppendTo(dst []byte) []byte {
 	return dst
 }
 
-// entryAt returns the entry of the clock with an index that d has decoded.
-func (o *Object) entryAt(d *fields.Decoder, index uint64) Dot {
-	if index >= uint64(len(o.Clock)) {
-		d.Fail("unknown actor")
-		return Dot{}
-	}
-	return o.Clock[index]
+// appendHead appends everything that precedes the siblings.
+func (o *Object) appendHead(dst []byte, format byte) []byte {
+	dst = appendClock(append(dst, format), o.Clock)
+	return binary.AppendUvarint(dst, uint64(len(o.Siblings)))
 }
 
 // appendSize appends the length of a sibling's value, with the tombstone flag in the lowest bit.
@@ -358,7 +353,7 @@ const (
 	minSiblingBytes       = 4
 	maxClockEntryBytes    = 18
 	maxSiblingHeaderBytes = 48
-	maxObjectHeaderBytes  = 21 + 13 // with Object.ReplacedBlind
+	maxObjectHeaderBytes  = 21
 	maxExpiryChangeBytes  = 11
 )
 
@@ -376,7 +371,7 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 
 	var o Object
 	o.Clock = ar.decodeClock(&d)
-	n := o.decodeCount(&d, format)
+	n := d.Uvarint()
 	if n > min(uint64(len(d.Rest)/minSiblingBytes), MaxMergedSiblings) {
 		d.Fail("too many siblings")
 		n = 0

@@ -35,8 +35,8 @@ func (c Context) IsAheadOf(o Object) bool {
 	})
 }
 
-// Without returns o without the writes that c covers, as the input of an [Object.Update]. If c is
-// ahead of o, the clock of the result stops short of each unread sibling that o has not seen.
+// Without returns o without the writes that c covers. If c is ahead of o, the clock of the result
+// stops short of each unread sibling that o has not seen.
 func (o Object) Without(c Context) Object {
 	seen := slices.Clone(c.Clock)
 	for _, d := range c.Unread {
@@ -47,8 +47,7 @@ func (o Object) Without(c Context) Object {
 	seen = slices.DeleteFunc(seen, func(d Dot) bool { return d.Seq == 0 })
 
 	isCovered := func(s Sibling) bool { return c.Covers(s.Dot) }
-	return Object{Clock: o.Clock.Merge(seen), ReplacedBlind: o.LastBlind(),
-		Siblings: slices.DeleteFunc(slices.Clone(o.Siblings), isCovered)}
+	return Object{o.Clock.Merge(seen), slices.DeleteFunc(slices.Clone(o.Siblings), isCovered)}
 }
 
 // After returns the context of a write that had the context c and has produced o. The write is the

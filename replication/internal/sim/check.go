@@ -48,7 +48,6 @@ type issuedWrite struct {
 	value     string
 	expires   uint64
 	Acked     bool
-	isBlind   bool // see version.Sibling.IsBlind
 
 	// changedExpiry has the expiry times that changes have given it, by their timestamps. A value
 	// may be stored with one of them, but not with an earlier one than ackedExpiry.
@@ -167,13 +166,6 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 
 	if x.dot.Seq == 0 {
 		k.sim.Failf("S4: %s issued a dot that the clock of %s already covered", n.ID, key)
-	}
-
-	x.isBlind = slices.ContainsFunc(one.Result.Object.Siblings, func(s version.Sibling) bool {
-		return s.Dot == x.dot && s.IsBlind
-	})
-	if x.isBlind && !ring.HasNewFeatures(n.Core.Shards[w.Shard].Env.Level()) {
-		k.sim.Failf("S1: %v of %s is marked as blind below the feature level", x.dot, key)
 	}
 
 	name := fmt.Sprint(key, x.dot)
@@ -348,8 +340,7 @@ func (k *Checker) checkAttempts(x *issuedWrite, left []*issuedWrite) {
 
 // accounted returns the writes of key that are not lost: those in left, deletes and expired writes,
 // which may have been purged, and all writes that one of these supersedes. Under last-writer-wins,
-// a write supersedes every older write, and a blind write always supersedes the older blind ones. A
-// repeated write stands for its earlier attempts.
+// a write supersedes every older write. A repeated write stands for its earlier attempts.
 func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bool {
 	queue := slices.Clone(left)
 	all := make(map[*issuedWrite]bool)
@@ -371,7 +362,7 @@ func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bo
 		all[x] = true
 		queue = append(queue, x.supersedes...)
 		for _, y := range k.writes[key] {
-			if (x.hasValueOf(y) || (x.isBlind && y.isBlind)) && y.older(x) {
+			if x.hasValueOf(y) && y.older(x) {
 				queue = append(queue, y)
 			}
 		}

@@ -26,7 +26,6 @@ type world struct {
 	rng      *rand.Rand
 	compare  comparer
 	policy   version.Policy
-	marks    bool // blind writes are marked
 	stored   []version.Object
 	skew     []int
 	now      int
@@ -44,8 +43,6 @@ type write struct {
 	round                 int
 	// hasMetRepair means that a replica had discarded it for a later timestamp before its own message arrived.
 	hasMetRepair bool
-	// mayBeLost is the same for a marked write, which is repeated even if a write that has seen it was the cause.
-	mayBeLost bool
 }
 
 func (w *world) majority() int { return len(w.stored)/2 + 1 }
@@ -66,7 +63,7 @@ func (w *world) read(nodes uint) (o version.Object) {
 
 func (w *world) update(x *write, seen version.Clock, stamp version.Stamp) version.Object {
 	s := version.Sibling{Dot: version.Dot{Actor: version.Actor(x.node + 1), Seq: uint64(w.now)}, Stamp: stamp,
-		Value: []byte{byte(slices.Index(w.writes, x))}, IsBlind: w.marks && x.isBlind}
+		Value: []byte{byte(slices.Index(w.writes, x))}}
 	w.stored[x.node] = w.stored[x.node].Update(seen, s, w.policy)
 	return w.stored[x.node]
 }
@@ -95,7 +92,6 @@ func (w *world) replicate(x *write, o version.Object) {
 		w.send(func() {
 			var f Finding
 			if x.isBlind && round == 1 {
-				x.mayBeLost = x.mayBeLost || (isReplaced(Value(o).Dot, w.stored[n]) && mayBeLost(Value(o), w.stored[n]))
 				f = w.compare(o, w.stored[n], w.policy)
 				if w.policy == version.LastWriterWins && isReplaced(Value(o).Dot, w.stored[n]) {
 					x.hasMetRepair = true
@@ -118,15 +114,10 @@ func (w *world) endRound(x *write, f Finding) {
 	case f.IsEmpty():
 		x.returned = w.now
 		w.checkReplaced(x)
-		w.checkOutranks(x)
-	case x.mayBeLost && w.stored[x.node].MaxStamp() < stamp:
-		w.replicate(x, w.update(x, seen, stamp))
 	case f.NeedsNewDot() && w.stored[x.node].MaxStamp() < stamp:
 		w.checkNotOvertaking(x, seen)
 		w.checkNotOutranking(x, f, stamp)
 		w.replicate(x, w.update(x, seen, stamp))
-	case f.Outranks && w.stored[x.node].LastBlind().Stamp < stamp:
-		w.replicate(x, w.update(x, seen, w.stored[x.node].MaxStamp()+1))
 	default:
 		o := Extend(x.first, f)
 		w.checkNotOvertaking(x, o.Clock)
@@ -167,18 +158,6 @@ func (w *world) checkReplaced(x *write) {
 	}
 }
 
-// checkOutranks checks that a marked write is not dropped for one that was acknowledged before it began.
-func (w *world) checkOutranks(x *write) {
-	all := w.read(1<<len(w.stored) - 1)
-	isEarlier := func(s version.Sibling) bool {
-		y := w.writes[s.Value[0]]
-		return s.IsBlind && y.returned != 0 && y.returned < x.began
-	}
-	if x.isBlind && slices.ContainsFunc(all.Siblings, isEarlier) {
-		w.found[survived] = true
-	}
-}
-
 func (w *world) step() {
 	w.now++
 	isIdle := !slices.ContainsFunc(w.writes, func(x *write) bool { return x.returned == 0 })
@@ -206,7 +185,7 @@ func explore(schedules uint64, compare comparer) map[string]bool {
 	found := map[string]bool{}
 	for seed := range schedules {
 		w := &world{rng: rand.New(rand.NewPCG(seed, 1)), compare: compare, policy: version.Policy(seed % 2),
-			stored: make([]version.Object, 3+seed&2), found: found, marks: seed%2 == 0 && seed%3 != 0}
+			stored: make([]version.Object, 3+seed&2), found: found}
 		for range w.stored {
 			w.skew = append(w.skew, w.rng.IntN(2)*w.rng.IntN(100))
 		}

@@ -17,11 +17,6 @@
 //     no node can tell which. The write is then repeated with a new dot, which no other write can
 //     have covered yet. That is done only if the replica that reports the value has not seen the
 //     write replaced. Otherwise the later value might be the very one that has replaced it.
-//
-// Second rounds do not see each other. Concurrent writes leave one value nevertheless, because they
-// are marked as blind, and a merge drops all but the latest of those; see version.Rank. The new dot
-// thus also saves a write from being dropped for an earlier one whose clock was ahead. For that
-// it is repeated even if the replica has dropped it already; see mayBeLost.
 package overwrite
 
 import (
@@ -44,8 +39,6 @@ type Finding struct {
 	// covers all values of the replica, and Newest is their latest timestamp.
 	All    version.Clock
 	Newest version.Stamp
-	// Outranks means that the write is lost without a new dot, and not merely left as a sibling.
-	Outranks bool
 }
 
 // IsEmpty reports whether the write needs no second round on account of f.
@@ -56,8 +49,7 @@ func (f Finding) NeedsNewDot() bool { return len(f.All) > 0 }
 
 // Merge returns the union of two findings.
 func (f Finding) Merge(o Finding) Finding {
-	return Finding{f.Earlier.Merge(o.Earlier), f.All.Merge(o.All), max(f.Newest, o.Newest),
-		f.Outranks || o.Outranks}
+	return Finding{f.Earlier.Merge(o.Earlier), f.All.Merge(o.All), max(f.Newest, o.Newest)}
 }
 
 // Compare returns what a replica's object has beyond write, which is the object that the
@@ -87,10 +79,9 @@ func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
 	if policy == version.LastWriterWins { // every merge discards the earlier values
 		f.Earlier = nil
 	}
-	if hasLater && (!isReplaced(own.Dot, stored) || mayBeLost(own, stored)) {
+	if hasLater && !isReplaced(own.Dot, stored) {
 		f.All = stored.Clock
 		f.Newest = stored.MaxStamp()
-		f.Outranks = stored.Outranks(own)
 	}
 	return f
 }
@@ -104,24 +95,12 @@ func IsInconclusive(write, stored version.Object, policy version.Policy) bool {
 		isReplaced(Value(write).Dot, stored)
 }
 
-// mayBeLost reports whether a replica has heard of a marked write before its message, and may have
-// dropped it for a later timestamp. The value that has won may have seen the write, but it may as
-// well have been acknowledged earlier. Losing the write would be worse than repeating it.
-//
-// On a busy key, a write is often overtaken by the next one of its coordinator. That one has seen
-// it, and takes over the task of replacing the earlier values.
-func mayBeLost(own version.Sibling, stored version.Object) bool {
-	isOvertaken := stored.Clock.Covers(version.Dot{Actor: own.Dot.Actor, Seq: own.Dot.Seq + 1})
-	return !isOvertaken && stored.Outranks(own)
-}
-
 // Value returns the sibling that a write has added to the object that it produced.
 func Value(write version.Object) version.Sibling { return slices.MaxFunc(write.Siblings, compare) }
 
 // Extend returns the object of a second round that keeps the dot.
 func Extend(write version.Object, f Finding) version.Object {
-	write.Clock = write.Clock.Merge(f.Earlier)
-	return write
+	return version.Object{Clock: write.Clock.Merge(f.Earlier), Siblings: write.Siblings}
 }
 
 // Repeat returns the causal context and the timestamp of a second round with a new dot. The

@@ -89,13 +89,10 @@ func (p *putOp) applyStampBounds(e *env.Env, x *replica.Work) {
 }
 
 // ceilingExceeded handles a local write that has written nothing, because the key has a value at or
-// above the ceiling.
-func (p *putOp) ceilingExceeded(e *env.Env, above *replica.CeilingError) {
-	found := above.Found
+// above the ceiling. The parameter found is the timestamp of that value.
+func (p *putOp) ceilingExceeded(e *env.Env, found version.Stamp) {
 	isAttempt := p.op.Ceiling != 0
 	switch {
-	case p.second != nil && p.second.isOutranked() && !above.IsBlind:
-		p.repeatAbove(e, found) // secondround.go
 	case p.second != nil:
 		// This is the second round of a write without a causal context, which replaces the values
 		// that its first round has missed; see secondround.go. It has tried to write the value

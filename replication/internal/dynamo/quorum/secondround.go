@@ -9,7 +9,6 @@ import (
 	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
@@ -106,61 +105,13 @@ func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 	isLate := slices.ContainsFunc(p.findings, isTooLate)
 	stamp := r.highestStamp()
 	switch {
-	case e.Now.Since >= p.deadline || isLate || p.exceedsSenderCeiling(stamp):
-		p.giveUp(e, stamp)
+	case e.Now.Since >= p.deadline || (isLate && p.op.Ceiling == 0):
+		p.replyInDoubt(e, 0)
+	case isLate || p.exceedsSenderCeiling(stamp): // a sender that is still waiting repeats it
+		p.reply(e, p.refusal(e, stamp))
 	default:
 		p.startSecondRound(e, r)
 	}
-}
-
-// giveUp ends a write that is stored, but cannot be completed. A sender that is still waiting
-// repeats it with a timestamp above stamp.
-func (p *putOp) giveUp(e *env.Env, stamp version.Stamp) {
-	if e.Now.Since >= p.deadline || p.op.Ceiling == 0 {
-		p.replyInDoubt(e, 0)
-		return
-	}
-	p.reply(e, p.refusal(e, stamp))
-}
-
-// marksBlind reports whether a later blind write may drop this one; see version.Rank. Only a
-// majority of witnesses can show that the timestamps are in the right order. A write that cannot
-// reach one, as with a sloppy quorum in a split network, therefore stays as a sibling.
-func (p *putOp) marksBlind(e *env.Env) bool {
-	if p.op.HasContext || !ring.HasNewFeatures(e.Level()) {
-		return false
-	}
-	if p.second != nil {
-		return p.second.isMarked()
-	}
-	return p.hasMajority(e, func(*target) bool { return true })
-}
-
-func (r *secondRound) isMarked() bool {
-	return slices.ContainsFunc(r.first, func(o version.Object) bool {
-		return overwrite.Value(o).IsBlind
-	})
-}
-
-// isOutranked reports whether a value of the first round is lost unless it gets a new dot.
-func (r *secondRound) isOutranked() bool {
-	return slices.ContainsFunc(r.findings, func(f overwrite.Finding) bool { return f.Outranks })
-}
-
-// repeatAbove begins the round again with a timestamp above found, which is that of a concurrent
-// write with a causal context. That write replaces only what it has read, so this one must survive
-// it, and its first dot would not. The round replaces no more than it would have before.
-func (p *putOp) repeatAbove(e *env.Env, found version.Stamp) {
-	if e.Now.Since >= p.deadline || p.exceedsSenderCeiling(found+1) {
-		p.written = true // by the first round, which the refusal must report
-		p.giveUp(e, found)
-		return
-	}
-	for i := range p.second.findings {
-		f := &p.second.findings[i]
-		f.Newest = max(f.Newest, found)
-	}
-	p.begin(e)
 }
 
 // planSecondRound combines the findings of all witnesses, separately for each key.

@@ -147,19 +147,13 @@ func mustDecode(encoded []byte) version.Object {
 // a finding count. If those are a majority, a later value that only the others have was not
 // acknowledged by a quorum. It is then concurrent with the write, and need not be replaced.
 func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
-	return p.hasMajority(e, func(t *target) bool {
-		requiresNewDot := func(f finding) bool { return f.node == t.node && f.NeedsNewDot() }
-		return t.comparison == compared &&
-			!(keepingDot && slices.ContainsFunc(p.findings, requiresNewDot))
-	})
-}
-
-// hasMajority reports whether the targets that count are a majority of the owners.
-func (p *putOp) hasMajority(e *env.Env, counts func(*target) bool) bool {
 	witnesses := make([]ring.Held, 0, 4) // on the stack
 	for i := range p.targets {
-		// A fallback replica (node != owner) lacks the earlier writes, so it never counts.
-		if t := &p.targets[i]; t.node == t.owner && counts(t) {
+		t := &p.targets[i]
+		requiresNewDot := func(f finding) bool { return f.node == t.node && f.NeedsNewDot() }
+		// A fallback replica (node != owner) lacks the earlier writes, so it does not count.
+		isWitness := t.comparison == compared && t.node == t.owner
+		if isWitness && !(keepingDot && slices.ContainsFunc(p.findings, requiresNewDot)) {
 			witnesses = append(witnesses, ring.Held{Node: t.node, Owner: t.owner})
 		}
 	}

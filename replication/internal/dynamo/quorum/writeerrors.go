@@ -51,7 +51,7 @@ func (p *putOp) localWriteFailed(e *env.Env, err error) {
 		return
 	}
 	if above, ok := err.(*replica.CeilingError); ok { // the key has a newer value; see attempt.go
-		p.ceilingExceeded(e, above)
+		p.ceilingExceeded(e, above.Found)
 		return
 	}
 	if err == lsm.ErrNotFound && p.op.OnlyExpiry { // the value has expired since it was read

@@ -24,7 +24,6 @@ func (p *putOp) startLocalWrite(e *env.Env, isReplica bool, expires uint64) {
 		w.HasFetched = true
 		w.Object = p.fetched.merged
 	}
-	w.MarksBlind = p.marksBlind(e) // secondround.go
 	if op.OnlyExpiry {
 		w.ChangesExpiryAt = max(e.Clocks.ExpiryTime(), 1)
 	}

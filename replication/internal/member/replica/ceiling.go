@@ -18,10 +18,7 @@ import (
 func SetCeiling(w *Work, ceiling version.Stamp) { w.ceiling = ceiling }
 
 // CeilingError means that an update has written nothing because of its ceiling.
-type CeilingError struct {
-	Found   version.Stamp
-	IsBlind bool // a blind write is among those that have reached the ceiling
-}
+type CeilingError struct{ Found version.Stamp }
 
 func (e *CeilingError) Error() string {
 	return fmt.Sprintf("the key has a value with the later timestamp %d", e.Found)
@@ -33,7 +30,7 @@ func checkCeilings(w *Work, changes []change) (highest version.Stamp, err error)
 	for i := range changes {
 		ceiling := w.KeyAt(i).ceiling
 		if found := changes[i].old.MaxStamp(); ceiling > 0 && found >= ceiling {
-			return 0, &CeilingError{found, changes[i].old.LastBlind().Stamp >= ceiling}
+			return 0, &CeilingError{found}
 		}
 		highest = max(highest, ceiling)
 	}

@@ -103,8 +103,8 @@ func (c *change) assertMerged(theirs, next *version.Object) {
 		return
 	}
 	for _, s := range c.old.Siblings {
-		invariants.Assert(hasDot(next, s.Dot) || theirs.Clock.Covers(s.Dot) || theirs.Outranks(s),
-			"a merge drops only the values that the other object has seen, or blind ones")
+		invariants.Assert(hasDot(next, s.Dot) || theirs.Clock.Covers(s.Dot),
+			"a merge drops only the values that the other object has seen")
 	}
 }
 

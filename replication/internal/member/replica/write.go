@@ -117,7 +117,6 @@ func (wr *writer) update(w *Work) error {
 			Tombstone: x.Tombstone,
 			Value:     x.Value,
 			Expires:   x.Expires,
-			IsBlind:   w.MarksBlind && c.policy == version.KeepSiblings && !cas.IsCommitKey(c.key),
 		}
 
 		if w.ChangesExpiryAt != 0 {
@@ -342,7 +341,7 @@ func (wr *writer) merge(w *Work) error {
 // isSameVersion reports whether two objects have the same encoding. It does not compare the bytes
 // of their values, which the dots identify.
 func isSameVersion(a, b *version.Object) bool {
-	return slices.Equal(a.Clock, b.Clock) && a.ReplacedBlind == b.ReplacedBlind &&
+	return slices.Equal(a.Clock, b.Clock) &&
 		slices.EqualFunc(a.Siblings, b.Siblings, func(x, y version.Sibling) bool {
 			return x.Dot == y.Dot && x.Emptied == y.Emptied &&
 				x.ExpiryChanged == y.ExpiryChanged && x.Expires == y.Expires

@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// flaggedHistory returns the states of four replicas after random blind writes, writes with a
-// context, changes of expiry, purges and merges. Equal timestamps are common.
+// flaggedHistory returns the states of four replicas after random writes, changes of expiry, purges
+// and merges. Equal timestamps are common.
 func flaggedHistory(seed uint64, p Policy) (states []Object) {
 	rng := rand.New(rand.NewPCG(seed, 5))
 	objects := make([]Object, 4)
@@ -25,7 +25,6 @@ func flaggedHistory(seed uint64, p Policy) (states []Object) {
 
 		switch rng.IntN(6) {
 		case 0:
-			s.IsBlind = true
 			o = o.Update(o.Clock, s, p)
 		case 1:
 			s.Stamp = max(s.Stamp, other.MaxStamp()+1)
@@ -46,7 +45,7 @@ func flaggedHistory(seed uint64, p Policy) (states []Object) {
 	return states
 }
 
-func TestMergeLawsWithBlindWritesAndExpiryChanges(t *testing.T) {
+func TestMergeLawsWithExpiryChanges(t *testing.T) {
 	for seed := range uint64(600) {
 		p := Policy(seed % 2)
 		states := flaggedHistory(seed, p)
@@ -77,28 +76,20 @@ func TestMergeLawsWithBlindWritesAndExpiryChanges(t *testing.T) {
 
 			for _, s := range a.Siblings {
 				isKept := slices.ContainsFunc(m.Siblings, func(x Sibling) bool { return x.Dot == s.Dot })
-				if p == KeepSiblings && !s.IsBlind && !b.Clock.Covers(s.Dot) && !isKept {
-					t.Fatalf("seed %d: %v had a context, and is dropped", seed, s)
+				if p == KeepSiblings && !b.Clock.Covers(s.Dot) && !isKept {
+					t.Fatalf("seed %d: %v is dropped for a concurrent write", seed, s)
 				}
 			}
 		}
 	}
 }
 
-func TestBlindWriteTakesNoSpace(t *testing.T) {
-	s := Sibling{Dot: Dot{MakeActor(2, 1), 1}, Value: []byte("v"), IsBlind: true}
-	if got := hex.EncodeToString(Object{}.Update(nil, s, KeepSiblings).AppendTo(nil)); got !=
-		"0301010000000200000001020101000276" {
+func TestEncodingOfAChangedExpiry(t *testing.T) {
+	actor := MakeActor(2, 1)
+	o := Object{}.Update(nil, Sibling{Dot: Dot{actor, 1}, Value: []byte("v"), Expires: 100}, KeepSiblings)
+	o, _ = o.ChangeExpiry(ExpiryChange{Seen: o.Clock, Dot: Dot{actor, 2}, Stamp: 6})
+	if got := hex.EncodeToString(o.AppendTo(nil)); got != "03010100000002000000020101010006010276" {
 		t.Errorf("encoded %s", got)
-	}
-	for size := range 300 {
-		s.Value, s.Expires = make([]byte, size), uint64(size%2)
-		unmarked := s
-		unmarked.IsBlind = false
-		got, want := Object{}.Update(nil, s, KeepSiblings), Object{}.Update(nil, unmarked, KeepSiblings)
-		if len(got.AppendTo(nil)) != len(want.AppendTo(nil)) {
-			t.Fatalf("the mark enlarges a value of %d bytes", size)
-		}
 	}
 }
 
