@@ -27,6 +27,7 @@ type fetchOp struct {
 	id      uint64
 	key     []byte
 	waiting []ring.NodeID
+	stale   []ring.NodeID // those of waiting that had another partition epoch
 	missing int           // further responses that complete a majority
 	limit   time.Duration // until when a write that needs a majority waits for it
 }
@@ -56,13 +57,17 @@ func (p *putOp) fetch(e *env.Env) {
 
 func (p *putOp) fetchKey(e *env.Env, key []byte) {
 	owners := e.Place.Owners(p.part)
-	f := &fetchOp{put: p, id: e.NewID(), key: key, missing: len(owners) / 2}
+	f := &fetchOp{put: p, id: e.NewID(), key: key, missing: len(owners)/2 + 1}
+	if e.Place.Owns(e.Self, p.part) && p.mode.readsCount(p.part, p.op.Sloppy) {
+		f.missing--
+	}
+
 	slowest := time.Duration(0)
 	for _, id := range owners {
 		if id != e.Self && e.Reachable(id) {
 			f.waiting = append(f.waiting, id)
 			slowest = max(slowest, e.HedgeDelay(id))
-			e.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: f.id, Key: key})
+			f.query(e, id)
 		}
 	}
 	if len(f.waiting) == 0 {
@@ -78,10 +83,23 @@ func (p *putOp) fetchKey(e *env.Env, key []byte) {
 	e.WakeAt(f.id, min(e.Now.Since+env.SilentAfter+slowest, halfTime))
 }
 
+func (f *fetchOp) query(e *env.Env, owner ring.NodeID) {
+	e.Send(owner, env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: f.id, Key: f.key,
+		Flags: sloppyFlag(e, f.put.op.Sloppy)})
+}
+
 // ReadAcked implements readWaiter.
 func (f *fetchOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 	if !slices.Contains(f.waiting, from) {
 		return // a duplicate
+	}
+	// If the partition epochs differ, the two nodes are exchanging the topology.
+	if m.Ack == env.AckStale && e.Now.Since+recheckPause < f.limit {
+		if !slices.Contains(f.stale, from) {
+			f.stale = append(f.stale, from)
+		}
+		e.WakeAt(f.id, e.Now.Since+recheckPause)
+		return
 	}
 	f.waiting = env.Without(f.waiting, from)
 
@@ -116,6 +134,10 @@ func (p *putOp) needsFurtherOwners() bool {
 // Wake gives up on the owners that have not responded, unless the write cannot do without them.
 func (f *fetchOp) Wake(e *env.Env) {
 	if f.missing > 0 && e.Now.Since < f.limit {
+		for _, id := range f.stale {
+			f.query(e, id)
+		}
+		f.stale = nil
 		e.WakeAt(f.id, min(e.Now.Since+env.SilentAfter, f.limit))
 		return
 	}

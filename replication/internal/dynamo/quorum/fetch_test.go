@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -69,6 +70,29 @@ func TestCoordinatorThatMissedThePreviousWriteReplacesIt(t *testing.T) {
 	})
 	if o := storedObject(owners[2], "k"); len(o.Clock) > 0 {
 		t.Fatal("the coordinator has", sim.DescribeObject(o))
+	}
+	writeWith(t, s, owners[2], mine, "second", ring.Quorum)
+	wantValues(t, s, owners[1], "k", "second", "theirs")
+}
+
+func TestFetchOutlastsAChangeOfThePartitionEpoch(t *testing.T) {
+	m := sim.NewScriptedCluster(t, 3, env.Switches{})
+	s := m.Cluster
+	owners, _ := s.Owners("k")
+	mine := emptyContext(t, s)
+	dropLinks(s, owners[2], func() {
+		writeWith(t, s, owners[0], mine, "theirs", ring.Quorum)
+		mine = writeWith(t, s, owners[0], mine, "first", ring.Quorum)
+	})
+	m.Decide(t, func(_ ring.Partition, o *ring.Ownership) { o.Since++ })
+	s.OnSend = func(_ *sim.Node, msg []byte) {
+		if env.Kind(msg[0]) == env.MsgRead {
+			s.OnSend = nil
+			s.Net.After(0, func() {
+				m.Tell(owners[0])
+				m.Tell(owners[1])
+			})
+		}
 	}
 	writeWith(t, s, owners[2], mine, "second", ring.Quorum)
 	wantValues(t, s, owners[1], "k", "second", "theirs")
