@@ -22,8 +22,8 @@ A bucket can be changed to or from linearizable only while it is empty and all n
 empty NAME ('') selects the keys that contain no slash.
 
 In a cluster, --sloppy makes sloppy quorums the default of the bucket, or with --all of every bucket
-that is not linearizable. Requests then succeed while most replicas of a key are down, but a read
-can miss an acknowledged write, and a deleted value can return. --sloppy=false undoes that.`
+that is not linearizable. Other nodes then take the place of replicas that are down, but a read can
+miss an acknowledged write, and a deleted value can return. --sloppy=false undoes that.`
 
 // bucketChange is what kvd bucket set is asked to do.
 type bucketChange struct {

@@ -77,7 +77,7 @@ func (e emitter) clusterCounters(c stats.Counts) {
 			"Requests that failed because too few replicas responded.", c.Unavailable},
 		{"kvd_requests_in_doubt_total",
 			"Writes with an unknown outcome, which were started but not confirmed.", c.InDoubt},
-		{"kvd_sloppy_writes_total", "Writes sent to fallback replicas (sloppy quorum).",
+		{"kvd_sloppy_writes_total", "Writes sent to fallback replicas.",
 			c.ToFallback},
 		{"kvd_hints_sent_total", "Hints delivered to other nodes by hinted handoff.", c.HintsSent},
 		{"kvd_hints_sent_bytes_total", "Bytes of keys and values sent by hinted handoff.",
