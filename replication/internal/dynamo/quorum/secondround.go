@@ -62,6 +62,13 @@ func (p *putOp) actOnFindings(e *env.Env, isEnough bool) bool {
 		// Check again when the age of the write has doubled, in case the witness has stopped.
 		e.WakeAt(p.id, e.Now.Since+max(minWitnessCheck, e.Now.Since-p.began))
 		return false
+	case p.dependsOnLostDisk(e):
+		isAwaited := func(t target) bool { return t.node == t.owner && t.state == targetWaiting }
+		if slices.ContainsFunc(p.targets, isAwaited) && e.Now.Since < p.deadline {
+			e.WakeAt(p.id, p.deadline)
+			return false
+		}
+		p.replyInDoubt(e, 0)
 	default: // the consistency level allows the write to succeed without a majority
 		p.replaceFound(e, allowNewDot)
 	}

@@ -68,6 +68,7 @@ func (p *putOp) consultWitnesses(e *env.Env, hasQuorum bool) bool {
 func (p *putOp) noteOwnComparison(e *env.Env) {
 	if t := p.targetOf(e.Self); t != nil {
 		t.comparison = inconclusive
+		t.hasLostDisk = p.mode.mayHaveLostWrites(p.part)
 		if p.mode.isConclusiveWitness(p.part) {
 			t.comparison = compared
 		}
@@ -95,6 +96,7 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 	}
 
 	t.comparison = compared
+	t.hasLostDisk = m.Digest == env.WriteComparedAfterDiskLoss
 	if m.Digest != env.WriteCompared {
 		t.comparison = inconclusive
 	}
@@ -160,6 +162,20 @@ func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 	_, isEnough := e.Place.IsQuorum(p.part, ring.Quorum, witnesses)
 	return isEnough
 }
+
+// dependsOnLostDisk reports whether a strict quorum write has a majority only with an owner that
+// has lost its disk. An earlier write may then be on none of that majority, and would survive.
+func (p *putOp) dependsOnLostDisk(e *env.Env) bool {
+	isStrictMajority := !p.op.Sloppy && p.need > len(e.Place.Owners(p.part))/2
+	if !isStrictMajority || !slices.ContainsFunc(p.targets, hasLostDisk) {
+		return false
+	}
+	others := slices.DeleteFunc(slices.Clone(p.targets), hasLostDisk)
+	_, isEnough := e.Place.IsQuorum(p.part, ring.Quorum, p.heldBy(others, ackedTargets))
+	return !isEnough
+}
+
+func hasLostDisk(t target) bool { return t.hasLostDisk }
 
 // awaitsWitness reports whether it is worth waiting for another witness. A responsive target that
 // has yet to compare the write is awaited until the write has run for the given limit, or for half
@@ -261,6 +277,12 @@ func (qm *Mode) isConclusiveWitness(part ring.Partition) bool {
 	return qm.catchUp.ReadsCount(part) && !qm.env.MayHaveMissedWrites(part)
 }
 
+// mayHaveLostWrites reports whether this node has lost its disk, and has yet to copy a partition
+// from enough owners to have every quorum write again.
+func (qm *Mode) mayHaveLostWrites(part ring.Partition) bool {
+	return qm.catchUp.FollowsDiskLoss() && !qm.catchUp.ReadsCount(part)
+}
+
 // ackOfWrite returns a replica's response to the write w. For a blind write it includes the
 // findings, unless they are too large. The coordinator then reads the keys instead; see readFrom.
 func (qm *Mode) ackOfWrite(w *replica.Work) env.Message {
@@ -274,7 +296,9 @@ func (qm *Mode) ackOfWrite(w *replica.Work) env.Message {
 	if w.Blind && env.EntriesBytes(w.Result.Entries) <= version.MaxBytes {
 		m.Digest = env.WriteCompared
 		m.Entries = w.Result.Entries
-		if !qm.isConclusiveWitness(w.Part) {
+		if qm.mayHaveLostWrites(w.Part) {
+			m.Digest = env.WriteComparedAfterDiskLoss
+		} else if !qm.isConclusiveWitness(w.Part) {
 			m.Digest = env.WriteComparedWhileCatchingUp
 		}
 	}

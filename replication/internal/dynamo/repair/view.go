@@ -12,6 +12,9 @@ import (
 // shards, and must not touch their state. The control shard therefore publishes what requests need
 // in an env.View. This file supplies that part of the View, and gives requests access to it.
 
+// FollowsDiskLoss implements env.RepairState.
+func (s *Services) FollowsDiskLoss() bool { return s.CatchUp.FollowsDiskLoss() }
+
 // CatchingUp implements env.RepairState. It returns the partitions for which the reads of this node
 // do not count toward a quorum, because it still awaits the data of other replicas; see [CatchUp].
 // The second result is for sloppy quorums. It runs after every step of the control shard.
@@ -61,6 +64,9 @@ func (p *Proxy) ReadsCount(part ring.Partition) bool { return !p.env.IsCatchingU
 func (p *Proxy) SloppyReadsCount(part ring.Partition) bool {
 	return !p.env.IsCatchingUp(part, true)
 }
+
+// FollowsDiskLoss is CatchUp.FollowsDiskLoss.
+func (p *Proxy) FollowsDiskLoss() bool { return p.env.FollowsDiskLoss() }
 
 // NoteWriteAck is Backoff.NoteWriteAck for the response to a client's write. Such a response
 // matters only if it is a success from a peer whose repair traffic is limited.

@@ -66,6 +66,9 @@ type CatchUp interface {
 	// SloppyReadsCount is ReadsCount for a sloppy quorum, which does not wait for an owner that is
 	// down.
 	SloppyReadsCount(part ring.Partition) bool
+	// FollowsDiskLoss reports whether this node catches up because it has lost a disk, and not as a
+	// member of a new cluster.
+	FollowsDiskLoss() bool
 }
 
 // Backoff limits repair traffic by the responses to all writes. See repair.Backoff.

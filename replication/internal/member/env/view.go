@@ -47,6 +47,7 @@ type viewKey struct {
 	slow       verdict.Evidence
 
 	catchingUpForSloppy ring.PartitionSet
+	followsDiskLoss     bool
 }
 
 // PublishedTopology returns the topology of the latest View. It is safe for concurrent use.
@@ -76,6 +77,8 @@ type RepairState interface {
 	// CatchingUp returns the partitions whose local reads do not count toward a quorum, and
 	// those in which they do not even count toward a sloppy one.
 	CatchingUp() (parts, sloppy ring.PartitionSet)
+	// FollowsDiskLoss is CatchUp.FollowsDiskLoss.
+	FollowsDiskLoss() bool
 	// DescribePeer sets LimitsRepair and Unverified.
 	DescribePeer(id ring.NodeID, s PeerState) PeerState
 }
@@ -89,6 +92,7 @@ func (e *Env) Publish(r RepairState) (isNewTopology bool) {
 		rules: e.Replica.Rules(), stored: e.Stored, mark: e.Mark, ready: e.Ready,
 		clockRound: e.Clocks.round, slow: e.slow}
 	key.catchingUp, key.catchingUpForSloppy = r.CatchingUp()
+	key.followsDiskLoss = r.FollowsDiskLoss()
 	links, hasNewLinks := e.linksToPublish(old.links, r)
 	if key == old.viewKey && !hasNewLinks && !e.Clocks.hasNewReading {
 		return false
@@ -206,6 +210,9 @@ func (e *Env) Refresh() bool {
 // policy implements Config.Policy on the shards other than the control shard. It uses the bucket
 // rules of the shard's View, because those of the replica may already belong to the next View.
 func (e *Env) policy(key []byte) version.Policy { return e.Replica.PolicyUnder(e.view.rules, key) }
+
+// FollowsDiskLoss is CatchUp.FollowsDiskLoss in the shard's View.
+func (e *Env) FollowsDiskLoss() bool { return e.view.followsDiskLoss }
 
 // IsCatchingUp reports whether, in the shard's View, local reads of a partition do not count toward
 // a quorum.

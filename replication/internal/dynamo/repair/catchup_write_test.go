@@ -1,0 +1,51 @@
+package repair_test
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"kvd/replication/internal/sim"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// Only the owner that is down has the value, so the others cannot replace it.
+func TestDeleteBesideALostDiskIsNotUndone(t *testing.T) {
+	for _, isCoordinatorWiped := range []bool{false, true} {
+		s := sim.ChangingCluster(t, 3, 3)
+		owners, _ := s.Owners("k")
+		wiped, down, stale := owners[0], owners[1], owners[2]
+		coordinator := stale
+		if isCoordinatorWiped {
+			coordinator = wiped
+		}
+
+		stale.Crash()
+		if _, err := s.Put(down, "k", "old", ring.Quorum, false); err != nil {
+			t.Fatal(err)
+		}
+		wiped.Crash()
+		down.Crash()
+		wiped.Disk = s.NewDisk()
+		wiped.Start()
+		stale.Start()
+		s.RunFor(30 * time.Second)
+		if err := s.Delete(coordinator, "k"); !errors.Is(err, wire.ErrInDoubt) {
+			t.Errorf("the delete at %s has returned %v", coordinator.ID, err)
+		}
+		sloppy := &wire.Op{Kind: wire.KindWrite, Key: []byte("other"), Value: []byte("v"), Sloppy: true}
+		if _, err := s.Call(coordinator, sloppy); err != nil {
+			t.Errorf("a sloppy write at %s: %v", coordinator.ID, err)
+		}
+
+		down.Start()
+		s.RunFor(30 * time.Second)
+		if err := s.Delete(coordinator, "k"); err != nil {
+			t.Fatal(err)
+		}
+		if v, err := s.Get(down, "k", ring.Quorum); err != nil || len(v.Values) > 0 {
+			t.Errorf("got %q, %v", v.Values, err)
+		}
+	}
+}
