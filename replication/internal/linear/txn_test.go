@@ -95,6 +95,7 @@ func TestScanIgnoresAbandonedCommitRecord(t *testing.T) {
 func TestScanOfLinearizableBucketNeedsMajority(t *testing.T) {
 	testform.Slow(t)
 	s := sim.AtomicCluster(t, 5, 3)
+	s.MakeSloppy(t)
 	owners, _ := s.Owners(sim.CommitA)
 	owners[0].Crash()
 	owners[1].Crash()
