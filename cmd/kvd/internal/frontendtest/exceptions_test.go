@@ -27,6 +27,7 @@ var exceptions = []exception{
 	{manual: "The result of a linearizable write is [too large", via: 1, strike: crashVictim,
 		writes: withPadding(121<<10, "GETSET a 7", "GETDEL a", "LPOP a")},
 	{manual: "A linearizable key does not exist"},          // see the rule on purges in package attempt
+	{manual: "In a `siblings` or `lww` bucket, the key"},   // see TestRepeatedPutDoesNotReviveADeletedKey
 	{manual: "A key in a `siblings` bucket has [too many"}, // see the tests of package quorum
 }
 
