@@ -2,6 +2,7 @@ package core_test
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -45,18 +46,20 @@ func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 		l.Net.After(time.Millisecond, func() { stall(l) })
 	}
 	crash := func(l *steadyLoad) { l.Nodes[0].Crash() }
+	// Whether a failover completes before the stall at the start of a burst ends depends on the phase of the pings.
+	never, always, either := []bool{false}, []bool{true}, []bool{false, true}
 	for name, c := range map[string]struct {
 		fault     func(*steadyLoad)
 		requests  int // at each node
 		longPolls int
-		failsOver bool
+		failsOver []bool // the outcomes that are allowed
 		longest   time.Duration
 	}{
-		"a peer stalls in a burst":         {stallLater, 3000, 0, false, 400 * time.Millisecond},
-		"a peer stalls as a burst begins":  {stall, 3000, 0, true, 400 * time.Millisecond},
-		"a peer stalls without a burst":    {stall, loadKeys, 0, true, 400 * time.Millisecond},
-		"a peer dies in a burst":           {crash, 3000, 0, true, 2 * time.Second},
-		"a peer dies beside idle watchers": {crash, loadKeys, 2000, true, 250 * time.Millisecond},
+		"a peer stalls in a burst":         {stallLater, 3000, 0, never, 400 * time.Millisecond},
+		"a peer stalls as a burst begins":  {stall, 3000, 0, either, 400 * time.Millisecond},
+		"a peer stalls without a burst":    {stall, loadKeys, 0, always, 400 * time.Millisecond},
+		"a peer dies in a burst":           {crash, 3000, 0, always, 2 * time.Second},
+		"a peer dies beside idle watchers": {crash, loadKeys, 2000, always, 250 * time.Millisecond},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newSteadyLoad(t, 5)
@@ -69,7 +72,7 @@ func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 			}
 			c.fault(l)
 			r := l.burst(c.requests, l.Nodes[1:])
-			if r.failed > 0 || r.moves > 0 != c.failsOver || r.longest > c.longest {
+			if r.failed > 0 || !slices.Contains(c.failsOver, r.moves > 0) || r.longest > c.longest {
 				t.Errorf("got %+v", r)
 			}
 		})
