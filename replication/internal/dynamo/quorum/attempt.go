@@ -47,9 +47,12 @@ func (p *putOp) exceedsSenderCeiling(stamp version.Stamp) bool {
 // chooseCeiling sets the ceiling of the local write. It returns false if it has refused the write.
 func (p *putOp) chooseCeiling(e *env.Env) bool {
 	// The sender's ceiling is too low if it has long passed, or if the write has seen a timestamp
-	// that reaches it.
+	// that reaches it. The former shows a wrong estimate of this node's clock, and is judged only
+	// on arrival: the time of a fetch (fetch.go) would count against every repeat on a slow
+	// network.
 	earliest := stampAt(e.Now.WallMillis - sender.MaxLateness.Milliseconds())
-	if p.exceedsSenderCeiling(earliest) || p.exceedsSenderCeiling(p.newest+1) {
+	isLate := p.fetched == nil && p.exceedsSenderCeiling(earliest)
+	if isLate || p.exceedsSenderCeiling(p.newest+1) {
 		p.respond(e, p.refusal(e, p.newest))
 		return false
 	}
