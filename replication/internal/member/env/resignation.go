@@ -21,6 +21,10 @@ type resignation struct {
 	at    time.Duration
 }
 
+// resignationLifetime is how long a resignation counts. An owner that is still cut off repeats it
+// every CheckInterval. One that has stopped has heard from its peers, which were only slow.
+const resignationLifetime = 2 * CheckInterval
+
 // Nominate asks a node to replace the leader of a partition. A node resigns by passing itself as
 // the leader.
 //
@@ -58,7 +62,8 @@ func (e *Env) NoteResignation(owner ring.NodeID, part ring.Partition) {
 // AcceptResignation reports whether an owner has resigned since a request was sent to it, and a
 // majority without it replies promptly. The owner is then suspect in all partitions.
 func (e *Env) AcceptResignation(owner ring.NodeID, part ring.Partition, sent time.Duration) bool {
-	if r := e.resignations[part]; r.owner != owner || r.at < sent {
+	r := e.resignations[part]
+	if r.owner != owner || r.at < sent || e.Now.Since > r.at+resignationLifetime {
 		return false
 	}
 
