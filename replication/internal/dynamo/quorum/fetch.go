@@ -26,6 +26,7 @@ type fetchOp struct {
 	put     *putOp // not registered until all of its keys have been fetched
 	id      uint64
 	key     []byte
+	began   time.Duration
 	waiting []ring.NodeID
 	stale   []ring.NodeID // those of waiting that had another partition epoch
 	missing int           // further responses that complete a majority
@@ -57,7 +58,7 @@ func (p *putOp) fetch(e *env.Env) {
 
 func (p *putOp) fetchKey(e *env.Env, key []byte) {
 	owners := e.Place.Owners(p.part)
-	f := &fetchOp{put: p, id: e.NewID(), key: key, missing: len(owners)/2 + 1}
+	f := &fetchOp{put: p, id: e.NewID(), key: key, began: e.Now.Since, missing: len(owners)/2 + 1}
 	if e.Place.Owns(e.Self, p.part) && p.mode.readsCount(p.part, p.op.Sloppy) {
 		f.missing--
 	}
@@ -133,7 +134,9 @@ func (p *putOp) needsFurtherOwners() bool {
 
 // Wake gives up on the owners that have not responded, unless the write cannot do without them.
 func (f *fetchOp) Wake(e *env.Env) {
-	if f.missing > 0 && e.Now.Since < f.limit {
+	isLost := func(id ring.NodeID) bool { return e.IsResponseLost(id, f.began) }
+	f.waiting = slices.DeleteFunc(f.waiting, isLost)
+	if f.missing > 0 && len(f.waiting) >= f.missing && e.Now.Since < f.limit {
 		for _, id := range f.stale {
 			f.query(e, id)
 		}
