@@ -308,7 +308,7 @@ func (b *bench) try(start state, q request, p plan) (r response, sites []site) {
 		return slices.ContainsFunc(sites, func(s site) bool { return s.isWrite && s.key == key })
 	})
 	switch {
-	case !slices.Contains(start.afterRequest(q, r), end):
+	case !slices.Contains(b.withRewrites(start, start.afterRequest(q, r), p), end):
 		b.report("the replies are not true", start, q, p, r)
 	case len(p) == 0 && r.has(unknown):
 		b.report("the outcome is unknown without a fault", start, q, p, r)
@@ -316,6 +316,23 @@ func (b *bench) try(start state, q request, p plan) (r response, sites []site) {
 		b.report("the outcome is unknown although every write was refused", start, q, p, r)
 	}
 	return r, sites
+}
+
+// withRewrites adds the states in which a conflicting client's write comes after the request. Outside
+// linearizable buckets, that write replaces a value whose expiry the request changes, and so restores
+// the expiry that it has read.
+func (b *bench) withRewrites(start state, possible []state, p plan) []state {
+	for s, f := range p {
+		if !f.conflicts || s.method != "ExpireRead" || b.bucket == atomicBucket {
+			continue
+		}
+		key := strings.TrimPrefix(s.key, b.bucket+"/")
+		for _, next := range slices.Clone(possible) {
+			*next.at(key) = *start.at(key)
+			possible = append(possible, next)
+		}
+	}
+	return possible
 }
 
 func (b *bench) report(problem string, start state, q request, faults any, r response) {
