@@ -1,6 +1,7 @@
 package version
 
 import (
+	"encoding/binary"
 	"math"
 	"slices"
 
@@ -15,7 +16,8 @@ import (
 //
 // A marker is an entry of the clock with a reserved node number. The rest of its actor is a hash of
 // the value, and its Seq is the timestamp. Clocks merge by the maximum, so no write or merge can
-// lose a marker, and the encoding of an object is unchanged.
+// lose a marker, and the encoding of an object is unchanged. A second kind of marker has the hash
+// of a dot instead, and voids a write that the clock cannot cover; see [Context.Markers].
 //
 // A marker is no longer needed once the clock covers the dots of all attempts that it could
 // concern. Simply deleting it would not work, because a merge with another replica would restore
@@ -72,11 +74,27 @@ func markerOf(s *Sibling) Dot {
 	return Dot{MakeActor(markerNode, max(uint32(sum), 1)), uint64(s.Stamp)}
 }
 
+// markerOfDot returns the marker that voids the one write d, whose timestamp is at most upTo; see
+// [Context.Markers].
+func markerOfDot(d Dot, upTo Stamp) Dot {
+	var b [16]byte
+	binary.LittleEndian.PutUint64(b[:], uint64(d.Actor))
+	binary.LittleEndian.PutUint64(b[8:], d.Seq)
+	// The seed keeps a value with the same bytes from having the same marker.
+	var sum xxhash.Digest
+	sum.ResetWithSeed(1)
+	sum.Write(b[:])
+	return Dot{MakeActor(markerNode, max(uint32(sum.Sum64()), 1)), uint64(upTo)}
+}
+
 func (c Clock) hasMarkers() bool { return len(c) > 0 && c[len(c)-1].Actor > retirement }
 
 // voids reports whether a marker of the clock applies to s.
 func (c Clock) voids(s Sibling) bool {
-	return c.hasMarkers() && !s.Tombstone && c.Covers(markerOf(&s))
+	if !c.hasMarkers() {
+		return false
+	}
+	return c.Covers(markerOfDot(s.Dot, s.Stamp)) || (!s.Tombstone && c.Covers(markerOf(&s)))
 }
 
 // applyMarkers removes the void siblings, and then the retired markers. It modifies the list of

@@ -50,6 +50,23 @@ func (o Object) Without(c Context) Object {
 	return Object{o.Clock.Merge(seen), slices.DeleteFunc(slices.Clone(o.Siblings), isCovered)}
 }
 
+// Markers returns the markers that a write with the timestamp now must add to o, which is a result
+// of [Object.Without]. Where the clock of o stops short, they void the last dot that c covers,
+// which may be the client's previous write. The values between that dot and the unread sibling need
+// none: the object of that write records that they have been replaced.
+//
+// Half of MaxMarkers is left to repeated writes. Beyond that, the previous write stays a sibling
+// until the client writes again; see [Context.After].
+func (c Context) Markers(o Object, now Stamp) (markers Clock) {
+	room := MaxMarkers/2 - len(o.Clock.Markers())
+	for _, d := range c.Clock {
+		if !o.Clock.Covers(d) && c.Covers(d) && len(markers) < room {
+			markers = markers.With(markerOfDot(d, now))
+		}
+	}
+	return markers
+}
+
 // After returns the context of a write that had the context c and has produced o. The write is the
 // sibling with the highest timestamp. The context covers the tombstones of other clients too: they
 // hide no value, and would otherwise pile up.
@@ -65,7 +82,7 @@ func (c Context) After(o Object) Context {
 		return next
 	}
 
-	// The client's previous write may have survived, so its next write must try again.
+	// The clock of o lacks a part of what the client has replaced, which the context must keep.
 	unseen := slices.DeleteFunc(slices.Clone(c.Unread), o.Clock.Covers)
 	if len(next.Unread)+len(unseen) <= MaxMergedSiblings {
 		next.Clock = o.Clock.Merge(c.Clock)

@@ -11,8 +11,7 @@ import (
 
 // Clients chain the contexts of their writes through replicas that lag at random. The model tracks
 // the set of values that each client has read or written. With canFetch, a replica that the context
-// is ahead of merges the others first. Without it, a client's old values may outlive a write, but
-// not the one after the replicas have converged.
+// is ahead of merges the others first. Without it, markers replace what the clock cannot cover.
 func TestChainedContextsCoverExactlyWhatTheClientHasSeen(t *testing.T) {
 	type client struct {
 		context []byte
@@ -51,9 +50,11 @@ func TestChainedContextsCoverExactlyWhatTheClientHasSeen(t *testing.T) {
 				live = append(live, string(s.Value))
 				c.knows = append(c.knows, string(s.Value))
 			}
-			replicas[at] = replicas[at].Without(context).Update(nil, s, KeepSiblings)
+			base := replicas[at].Without(context)
+			replicas[at] = base.Update(context.Markers(base, stamp), s, KeepSiblings)
 			next := context.After(replicas[at])
 			c.context = next.AppendTo(nil, stamp, 1, nil)
+			next.Clock = next.Clock.Writes() // markers are not encoded
 			if decoded, _, err := ParseContext(c.context, 1, nil); err != nil || !reflect.DeepEqual(decoded, next) {
 				t.Fatalf("seed %d: %v decodes as %v, %v", seed, next, decoded, err)
 			}
@@ -77,7 +78,7 @@ func TestChainedContextsCoverExactlyWhatTheClientHasSeen(t *testing.T) {
 			}
 			got := valuesOf(all())
 			isLost := slices.ContainsFunc(live, func(v string) bool { return !slices.Contains(got, v) })
-			if isLost || (canFetch && len(got) != len(live)) {
+			if isLost || len(got) != len(live) {
 				t.Fatalf("seed %d: the key has %q, want %q", seed, got, live)
 			}
 		}

@@ -98,7 +98,7 @@ func TestFetchOutlastsAChangeOfThePartitionEpoch(t *testing.T) {
 	wantValues(t, s, owners[1], "k", "second", "theirs")
 }
 
-func TestWriteAtOneLeavesItsPredecessorToTheNextWrite(t *testing.T) {
+func TestWriteAtOneReplacesAPredecessorThatItCannotFetch(t *testing.T) {
 	s := sim.ChangingCluster(t, 3, 3)
 	owners, _ := s.Owners("k")
 	mine := emptyContext(t, s)
@@ -108,6 +108,7 @@ func TestWriteAtOneLeavesItsPredecessorToTheNextWrite(t *testing.T) {
 		mine = writeWith(t, s, owners[2], mine, "second", ring.One)
 	})
 	s.RunFor(10 * time.Second)
+	wantValues(t, s, owners[1], "k", "second", "theirs")
 	writeWith(t, s, owners[1], mine, "third", ring.Quorum)
 	wantValues(t, s, owners[1], "k", "theirs", "third")
 }

@@ -199,7 +199,7 @@ var ErrTooManyMarkers = fmt.Errorf("%w: an attempt of the write was not confirme
 // applyWrite computes the object that results from writing s with causal context seen. The limit on
 // the size of the siblings depends on the number of replicas.
 func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int, w *Work) error {
-	old, seen, err := c.writeBase(seen, w)
+	old, seen, err := c.writeBase(seen, s.Stamp, w)
 	if err != nil {
 		return err
 	}

@@ -28,8 +28,9 @@ func IsRefusal(err error) bool {
 
 // writeBase returns the object and the clock to which the write w applies. Normally those are the
 // stored object and seen. A context with unread siblings is no clock, so it is applied here, and
-// only the marker of a repeat remains of it.
-func (c *change) writeBase(seen version.Clock, w *Work) (version.Object, version.Clock, error) {
+// only markers remain of it: that of a repeat, and those for what the object's clock cannot cover.
+func (c *change) writeBase(seen version.Clock, now version.Stamp,
+	w *Work) (version.Object, version.Clock, error) {
 	old := c.old
 	context := version.Context{Clock: w.Seen.Writes(), Unread: w.Unread}
 	switch {
@@ -43,6 +44,7 @@ func (c *change) writeBase(seen version.Clock, w *Work) (version.Object, version
 		return old, nil, ErrContextAhead
 	}
 
-	marker := w.Seen[len(context.Clock):]
-	return version.Merge(old, w.Object, c.policy).Without(context), marker, nil
+	base := version.Merge(old, w.Object, c.policy).Without(context)
+	ofRepeat := w.Seen[len(context.Clock):]
+	return base, ofRepeat.Merge(context.Markers(base, now)), nil
 }
