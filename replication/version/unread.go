@@ -58,9 +58,9 @@ func (o Object) Without(c Context) Object {
 // Half of MaxMarkers is left to repeated writes. Beyond that, the previous write stays a sibling
 // until the client writes again; see [Context.After].
 func (c Context) Markers(o Object, now Stamp) (markers Clock) {
-	room := MaxMarkers/2 - len(o.Clock.Markers())
+	capacity := MaxMarkers/2 - len(o.Clock.Markers())
 	for _, d := range c.Clock {
-		if !o.Clock.Covers(d) && c.Covers(d) && len(markers) < room {
+		if !o.Clock.Covers(d) && c.Covers(d) && len(markers) < capacity {
 			markers = markers.With(markerOfDot(d, now))
 		}
 	}
