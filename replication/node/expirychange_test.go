@@ -100,8 +100,9 @@ func TestContextOfExpireCoversNoUnreadValue(t *testing.T) {
 		}
 
 		must(c.Put(ctx, key, []byte("first"), client.WriteOptions{}))
-		if got := must(c.Expire(ctx, key, client.WriteOptions{TTL: ttl})); got != nil {
-			t.Errorf("new features %v: a caller that has read nothing gets %x", hasNewFeatures, got)
+		none := must(c.Expire(ctx, key, client.WriteOptions{TTL: ttl}))
+		if _, err := c.Put(ctx, key, nil, client.WriteOptions{Context: none}); len(none) > 0 || err == nil {
+			t.Errorf("new features %v: a caller that has read nothing writes with %x: %v", hasNewFeatures, none, err)
 		}
 
 		expireAndPut(read().Context, "second")
