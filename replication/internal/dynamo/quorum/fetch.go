@@ -29,7 +29,7 @@ type fetchOp struct {
 	began   time.Duration
 	waiting []ring.NodeID
 	stale   []ring.NodeID // those of waiting that had another partition epoch
-	missing int           // further responses that complete a majority
+	missing int           // further responses, after which one is from every majority
 	limit   time.Duration // until when a write that needs a majority waits for it
 }
 
@@ -58,7 +58,8 @@ func (p *putOp) fetch(e *env.Env) {
 
 func (p *putOp) fetchKey(e *env.Env, key []byte) {
 	owners := e.Place.Owners(p.part)
-	f := &fetchOp{put: p, id: e.NewID(), key: key, began: e.Now.Since, missing: len(owners)/2 + 1}
+	f := &fetchOp{put: p, id: e.NewID(), key: key, began: e.Now.Since,
+		missing: (len(owners) + 1) / 2}
 	if e.Place.Owns(e.Self, p.part) && p.mode.readsCount(p.part, p.op.Sloppy) {
 		f.missing--
 	}
@@ -134,6 +135,7 @@ func (p *putOp) needsFurtherOwners() bool {
 
 // Wake gives up on the owners that have not responded, unless the write cannot do without them.
 func (f *fetchOp) Wake(e *env.Env) {
+	f.put.warnForwarderIfCutOff(e)
 	isLost := func(id ring.NodeID) bool { return e.IsResponseLost(id, f.began) }
 	f.waiting = slices.DeleteFunc(f.waiting, isLost)
 	if f.missing > 0 && len(f.waiting) >= f.missing && e.Now.Since < f.limit {

@@ -63,9 +63,12 @@ func (p *putOp) actOnFindings(e *env.Env, isEnough bool) bool {
 		e.WakeAt(p.id, e.Now.Since+max(minWitnessCheck, e.Now.Since-p.began))
 		return false
 	case p.dependsOnLostDisk(e):
-		isAwaited := func(t target) bool { return t.node == t.owner && t.state == targetWaiting }
+		isAwaited := func(t target) bool {
+			isPending := t.node == t.owner && t.state == targetWaiting
+			return isPending && !e.IsResponseLost(t.node, t.sent)
+		}
 		if slices.ContainsFunc(p.targets, isAwaited) && e.Now.Since < p.deadline {
-			e.WakeAt(p.id, p.deadline)
+			p.resendToReconnected(e)
 			return false
 		}
 		p.replyInDoubt(e, 0)

@@ -166,7 +166,9 @@ func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 // dependsOnLostDisk reports whether a strict quorum write has a majority only with an owner that
 // has lost its disk. An earlier write may then be on none of that majority, and would survive.
 func (p *putOp) dependsOnLostDisk(e *env.Env) bool {
-	isStrictMajority := !p.op.Sloppy && p.need > len(e.Place.Owners(p.part))/2
+	// Of two owners, the other one has every quorum write.
+	owners := len(e.Place.Owners(p.part))
+	isStrictMajority := !p.op.Sloppy && owners > 2 && p.need > owners/2
 	if !isStrictMajority || !slices.ContainsFunc(p.targets, hasLostDisk) {
 		return false
 	}

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -47,5 +48,27 @@ func TestDeleteBesideALostDiskIsNotUndone(t *testing.T) {
 		if v, err := s.Get(down, "k", ring.Quorum); err != nil || len(v.Values) > 0 {
 			t.Errorf("got %q, %v", v.Values, err)
 		}
+	}
+}
+
+func TestLostDiskOfOneOfTwoOwnersFailsNoWrite(t *testing.T) {
+	s := sim.ChangingCluster(t, 2, 2)
+	healthy, wiped := s.Nodes[0], s.Nodes[1]
+	s.PutAll(t, healthy, 200, ring.Quorum)
+	wiped.Crash()
+	wiped.Disk = s.NewDisk()
+	wiped.BeforeWork = func(w *replica.Work) time.Duration {
+		if w.Job == replica.JobMergePage || w.Job == replica.JobIngestPages {
+			return time.Minute
+		}
+		return 0
+	}
+	wiped.Start()
+	s.RunFor(5 * time.Second)
+	if wiped.Core.Repair.CatchUp.ReadsCount(ring.PartitionOf([]byte("k0"))) {
+		t.Fatal("the new disk has caught up")
+	}
+	if err := s.Delete(healthy, "k0"); err != nil {
+		t.Error(err)
 	}
 }
