@@ -69,12 +69,15 @@ func (c Context) Markers(o Object, now Stamp) (markers Clock) {
 
 // After returns the context of a write that had the context c and has produced o. The write is the
 // sibling with the highest timestamp. The context covers the tombstones of other clients too: they
-// hide no value, and would otherwise pile up.
+// hide no value, and would otherwise pile up. The exception is one that follows an unread value of
+// the same actor, because a coordinator that lacks that value could not replace it.
 func (c Context) After(o Object) Context {
 	next := Context{Clock: o.Clock}
 	own := o.MaxStamp()
 	for _, s := range o.Siblings {
-		if s.Stamp != own && !s.Tombstone && !s.Emptied {
+		isEarlier := func(d Dot) bool { return d.Actor == s.Dot.Actor && d.Seq < s.Dot.Seq }
+		isValue := !s.Tombstone && !s.Emptied
+		if s.Stamp != own && (isValue || slices.ContainsFunc(next.Unread, isEarlier)) {
 			next.Unread = append(next.Unread, s.Dot)
 		}
 	}
