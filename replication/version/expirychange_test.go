@@ -25,6 +25,7 @@ func flaggedHistory(seed uint64, p Policy) (states []Object) {
 
 		switch rng.IntN(6) {
 		case 0:
+			s.IsBlind = !s.Tombstone
 			o = o.Update(o.Clock, s, p)
 		case 1:
 			s.Stamp = max(s.Stamp, other.MaxStamp()+1)
@@ -45,7 +46,7 @@ func flaggedHistory(seed uint64, p Policy) (states []Object) {
 	return states
 }
 
-func TestMergeLawsWithExpiryChanges(t *testing.T) {
+func TestMergeLawsWithBlindWritesAndExpiryChanges(t *testing.T) {
 	for seed := range uint64(600) {
 		p := Policy(seed % 2)
 		states := flaggedHistory(seed, p)

@@ -6,11 +6,11 @@ import (
 	"kvd/replication/fields"
 )
 
-// Formats 3 and 4 are formats 1 and 2 with a flag for each sibling, which says whether its expiry
-// has been changed. They need the feature level of version 2.0, and an object uses them only if a
-// flag is set. The flag c is the lowest bit of the sibling's first number:
+// Formats 3 and 4 are formats 1 and 2 with two flags for each sibling: b is Sibling.IsBlind, and c
+// says whether its expiry has been changed. They need the feature level of version 2.0, and an
+// object uses them only if a flag is set. The flags are the low bits of the sibling's first number:
 //
-//	actor index × 2 + c
+//	actor index × 4 + 2 × b + c
 //
 // If c is 1, the timestamp of the sibling is followed by Sibling.ExpiryChanged as a uvarint, and by
 // Sibling.HadExpiry as a byte. This example is the value "v", as the first write of actor
@@ -20,6 +20,10 @@ import (
 const (
 	flaggedFormat         = 3
 	flaggedExpiringFormat = 4
+
+	flagExpiryChanged = 1
+	flagBlind         = 2
+	siblingFlagBits   = 2
 )
 
 func hasFlags(format byte) bool { return format >= flaggedFormat }
@@ -34,7 +38,7 @@ func (o *Object) format() byte {
 	for i := range o.Siblings {
 		s := &o.Siblings[i]
 		expires = expires || s.Expires != 0
-		isFlagged = isFlagged || s.ExpiryChanged != 0
+		isFlagged = isFlagged || s.IsBlind || s.ExpiryChanged != 0
 	}
 
 	switch {
@@ -55,12 +59,13 @@ func bitOf(isSet bool) uint64 {
 	return 0
 }
 
-// appendHeader appends the dot, the flag and the timestamps of a sibling. The actor is encoded as
+// appendHeader appends the dot, the flags and the timestamps of a sibling. The actor is encoded as
 // an index into the clock.
 func (o *Object) appendHeader(dst []byte, s *Sibling, format byte) []byte {
 	first := uint64(o.Clock.indexOf(s.Dot.Actor))
 	if hasFlags(format) {
-		first = first<<1 | bitOf(s.ExpiryChanged != 0)
+		first = first<<siblingFlagBits | flagBlind*bitOf(s.IsBlind) |
+			flagExpiryChanged*bitOf(s.ExpiryChanged != 0)
 	}
 	dst = binary.AppendUvarint(dst, first)
 	dst = binary.AppendUvarint(dst, s.Dot.Seq)
@@ -73,9 +78,9 @@ func (o *Object) appendHeader(dst []byte, s *Sibling, format byte) []byte {
 
 // decodeHeader reverses appendHeader.
 func (o *Object) decodeHeader(d *fields.Decoder, s *Sibling, format byte) {
-	index, isChanged := d.Uvarint(), false
+	index, flags := d.Uvarint(), uint64(0)
 	if hasFlags(format) {
-		index, isChanged = index>>1, index&1 != 0
+		index, flags = index>>siblingFlagBits, index&(1<<siblingFlagBits-1)
 	}
 	if index >= uint64(len(o.Clock)) {
 		d.Fail("sibling of an unknown actor")
@@ -89,7 +94,8 @@ func (o *Object) decodeHeader(d *fields.Decoder, s *Sibling, format byte) {
 	}
 
 	s.Stamp = Stamp(d.Uvarint())
-	if isChanged {
+	s.IsBlind = flags&flagBlind != 0
+	if flags&flagExpiryChanged != 0 {
 		s.ExpiryChanged = Stamp(d.Uvarint())
 		hadExpiry := d.Byte()
 		s.HadExpiry = hadExpiry == 1

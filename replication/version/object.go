@@ -16,8 +16,8 @@ import (
 // stale replica to discard that write.
 
 // Stamp is a hybrid logical clock timestamp (Kulkarni et al., 2014): Unix milliseconds in the high
-// 48 bits, and a counter in the low 16 bits. It selects the winner among concurrent writes under
-// LastWriterWins, and orders siblings for display. It does not determine causality.
+// 48 bits, and a counter in the low 16 bits. It selects the winner among concurrent writes that are
+// blind or under LastWriterWins, and orders siblings for display. It does not determine causality.
 type Stamp uint64
 
 // Sibling is a write that no other write has replaced.
@@ -33,6 +33,7 @@ type Sibling struct {
 	HadExpiry     bool
 
 	Tombstone bool // the write is a delete, and has no value
+	IsBlind   bool // a concurrent blind value with a later timestamp hides this one; see blind.go
 	// HidesExpiry means that Expires is from the default TTL of a cache; see VisibleExpiry.
 	HidesExpiry bool
 	Emptied     bool // the value has expired and its bytes were purged; see expiry.go
@@ -173,8 +174,9 @@ func (o Object) Update(seen Clock, s Sibling, p Policy) Object {
 func (ar *Arena) Update(o Object, seen Clock, s Sibling, p Policy) Object {
 	next := Object{Clock: ar.clockWith(ar.mergeClocks(o.Clock, seen), s.Dot)}
 	next.Siblings = ar.newSiblings(len(o.Siblings) + 1)
+	lastSeen := o.lastBlind(func(x Sibling) bool { return seen.Covers(x.Dot) })
 	for _, old := range o.Siblings {
-		if !seen.Covers(old.Dot) {
+		if !seen.Covers(old.Dot) && !old.isHiddenBy(lastSeen) {
 			next.Siblings = append(next.Siblings, old)
 		}
 	}
@@ -207,16 +209,17 @@ func (o *Object) applyPolicy(p Policy) {
 	o.Siblings = o.Siblings[:1]
 }
 
-// Values returns the siblings that are not tombstones, newest first. It includes expired values
-// that have not been purged yet.
+// Values returns the siblings that are neither tombstones nor hidden (see blind.go), newest first.
+// It includes expired values that have not been purged yet.
 func (o Object) Values() []Sibling { return o.ValuesAt(0) }
 
 // ValuesAt is like [Object.Values], but omits the values that have expired at now, in Unix
 // milliseconds.
 func (o Object) ValuesAt(now int64) []Sibling {
 	var live []Sibling
+	last := o.lastBlind(func(s Sibling) bool { return !s.expired(now) })
 	for _, s := range o.Siblings {
-		if !s.Tombstone && !s.expired(now) {
+		if !s.Tombstone && !s.expired(now) && !s.isHiddenBy(last) {
 			live = append(live, s)
 		}
 	}
@@ -397,7 +400,7 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 		switch {
 		case i > 0 && compareDots(o.Siblings[i-1].Dot, s.Dot) >= 0:
 			d.Fail("siblings out of order")
-		case s.Tombstone && len(s.Value) > 0:
+		case s.Tombstone && (len(s.Value) > 0 || s.IsBlind):
 			d.Fail("tombstone with a value")
 		}
 	}

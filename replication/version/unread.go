@@ -46,8 +46,9 @@ func (o Object) Without(c Context) Object {
 	}
 	seen = slices.DeleteFunc(seen, func(d Dot) bool { return d.Seq == 0 })
 
-	isCovered := func(s Sibling) bool { return c.Covers(s.Dot) }
-	return Object{o.Clock.Merge(seen), slices.DeleteFunc(slices.Clone(o.Siblings), isCovered)}
+	lastSeen := o.lastBlind(func(s Sibling) bool { return c.Covers(s.Dot) })
+	isReplaced := func(s Sibling) bool { return c.Covers(s.Dot) || s.isHiddenBy(lastSeen) }
+	return Object{o.Clock.Merge(seen), slices.DeleteFunc(slices.Clone(o.Siblings), isReplaced)}
 }
 
 // Markers returns the markers that a write with the timestamp now must add to o, which is a result

@@ -174,6 +174,7 @@ func explainWinner(objects []version.Object, merged *version.Object, p version.P
 	}
 
 	live := len(merged.ValuesAt(now))
+	isBlind := func(s version.Sibling) bool { return s.IsBlind }
 	switch {
 	case len(objects) == 0:
 		return "none of the nodes that responded has the key"
@@ -184,6 +185,8 @@ func explainWinner(objects []version.Object, merged *version.Object, p version.P
 	case live > 1:
 		return fmt.Sprintf("%d writes were concurrent: all are kept as siblings until a write "+
 			"with the context of a read replaces them", live)
+	case slices.ContainsFunc(merged.Siblings, isBlind) && len(merged.Siblings) > 1:
+		return "writes were concurrent: of those without a context, reads return the latest"
 	case same:
 		return "all nodes that have the key agree"
 	case p == version.Linearizable:

@@ -121,6 +121,8 @@ func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 		}
 		if w.ChangesExpiryAt != 0 {
 			k.recordExpiryChange(n, w)
+		} else if w.KeyAt(i).Result.Yielded {
+			all = append(all, k.recordSecondRound(w.KeyAt(i)))
 		} else if w.Kind == replica.WorkUpdate {
 			all = append(all, k.recordWrite(n, w, w.KeyAt(i), old[i]))
 		}
@@ -182,8 +184,18 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 		seen.Clock = old.Clock.Merge(seen.Clock)
 	}
 
+	// With a blind value, it supersedes the older blind ones that were stored beside it.
+	stored := version.Merge(old, one.Object, version.KeepSiblings).Siblings
+	isHidden := func(d version.Dot) bool {
+		at := slices.IndexFunc(stored, func(s version.Sibling) bool { return s.Dot == d })
+		hides := func(s version.Sibling) bool {
+			return s.IsBlind && seen.Covers(s.Dot) && version.CompareSiblings(stored[at], s) < 0
+		}
+		return at >= 0 && stored[at].IsBlind && slices.ContainsFunc(stored, hides)
+	}
+
 	for _, before := range k.writes[key] {
-		if seen.Covers(before.dot) {
+		if seen.Covers(before.dot) || isHidden(before.dot) {
 			x.supersedes = append(x.supersedes, before)
 		}
 	}
@@ -201,13 +213,14 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 // recordSecondRound records the second round of a write without a causal context, in which it
 // supersedes, under the same dot, values that its coordinator lacked (see package overwrite). Those
 // must be older, or two writes could supersede each other.
-func (k *Checker) recordSecondRound(w *replica.Work) {
+func (k *Checker) recordSecondRound(w *replica.Work) *issuedWrite {
 	x := k.byDot[fmt.Sprint(string(w.Key), overwrite.Value(w.Object).Dot)]
 	for _, y := range k.writes[x.key] {
 		if y.older(x) && w.Object.Clock.Covers(y.dot) && !slices.Contains(x.supersedes, y) {
 			x.supersedes = append(x.supersedes, y)
 		}
 	}
+	return x
 }
 
 // requestOf returns the token of the client request behind a coordinated write, which another node

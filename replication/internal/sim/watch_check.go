@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"maps"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -135,8 +136,8 @@ func lasting(a wire.Response) (values []string) {
 
 // lastingIn is lasting for a stored object.
 func lastingIn(o version.Object) (values []string) {
-	for _, s := range o.Siblings {
-		if !s.Tombstone && s.Expires == 0 {
+	for _, s := range o.ValuesAt(math.MaxInt64) {
+		if s.Expires == 0 {
 			values = append(values, string(s.Value))
 		}
 	}

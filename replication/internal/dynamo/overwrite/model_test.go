@@ -122,6 +122,9 @@ func (w *world) endRound(x *write, f Finding) {
 		o := Extend(x.first, f)
 		w.checkNotOvertaking(x, o.Clock)
 		w.merge(x.node, o)
+		if f.NeedsNewDot() { // it yields to a newer value
+			o = w.stored[x.node]
+		}
 		w.replicate(x, o)
 	}
 }

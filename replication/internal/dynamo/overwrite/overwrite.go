@@ -17,10 +17,12 @@
 //     no node can tell which. The write is then repeated with a new dot, which no other write can
 //     have covered yet. That is done only if the replica that reports the value has not seen the
 //     write replaced. Otherwise the later value might be the very one that has replaced it.
+//
+// Second rounds are not compared with each other, so concurrent writes can remain as siblings. A
+// read returns only the latest of them; see version.Sibling.IsBlind.
 package overwrite
 
 import (
-	"cmp"
 	"slices"
 
 	"kvd/replication/version"
@@ -66,7 +68,7 @@ func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
 		switch {
 		case write.Clock.Covers(s.Dot):
 			// The write replaces it already.
-		case compare(s, own) < 0:
+		case version.CompareSiblings(s, own) < 0:
 			f.Earlier = f.Earlier.With(s.Dot)
 		default:
 			hasLater = true
@@ -96,7 +98,9 @@ func IsInconclusive(write, stored version.Object, policy version.Policy) bool {
 }
 
 // Value returns the sibling that a write has added to the object that it produced.
-func Value(write version.Object) version.Sibling { return slices.MaxFunc(write.Siblings, compare) }
+func Value(write version.Object) version.Sibling {
+	return slices.MaxFunc(write.Siblings, version.CompareSiblings)
+}
 
 // Extend returns the object of a second round that keeps the dot.
 func Extend(write version.Object, f Finding) version.Object {
@@ -113,10 +117,4 @@ func Repeat(write version.Object, f Finding) (version.Clock, version.Stamp) {
 func isReplaced(d version.Dot, o version.Object) bool {
 	return o.Clock.Covers(d) &&
 		!slices.ContainsFunc(o.Siblings, func(s version.Sibling) bool { return s.Dot == d })
-}
-
-// compare is the order in which last-write-wins ranks values.
-func compare(a, b version.Sibling) int {
-	return cmp.Or(cmp.Compare(a.Stamp, b.Stamp), cmp.Compare(a.Dot.Actor, b.Dot.Actor),
-		cmp.Compare(a.Dot.Seq, b.Dot.Seq))
 }

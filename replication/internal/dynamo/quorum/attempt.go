@@ -96,16 +96,6 @@ func (p *putOp) applyStampBounds(e *env.Env, x *replica.Work) {
 func (p *putOp) ceilingExceeded(e *env.Env, found version.Stamp) {
 	isAttempt := p.op.Ceiling != 0
 	switch {
-	case p.second != nil:
-		// This is the second round of a write without a causal context, which replaces the values
-		// that its first round has missed; see secondround.go. It has tried to write the value
-		// again under a new dot, which is the unique ID of a write.
-		//
-		// Another client may have read the value of the first round, and then written the newer
-		// value. That value must survive, but a write with a new dot would replace it. The round
-		// therefore begins again, with the dot of the first round.
-		p.second.hasNewDot = false
-		p.begin(e)
 	case isAttempt && (p.ceiling == p.senderCeiling() || found >= p.senderCeiling()):
 		// Only the sender can raise its ceiling.
 		p.respond(e, p.refusal(e, found))

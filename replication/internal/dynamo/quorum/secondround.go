@@ -175,12 +175,13 @@ func (r *secondRound) fill(w *replica.Work) {
 	w.Kind = replica.WorkMerge
 	if r.hasNewDot {
 		w.Kind = replica.WorkUpdate
+		w.IsSecondRound = true
 	}
 
 	for i, first := range r.first {
 		x := w.KeyAt(i)
+		x.Object = overwrite.Extend(first, r.findings[i])
 		if !r.hasNewDot {
-			x.Object = overwrite.Extend(first, r.findings[i])
 			continue
 		}
 
@@ -194,19 +195,23 @@ func (r *secondRound) fill(w *replica.Work) {
 		// Together with the ceiling below, that is exactly stamp.
 		x.Newest = stamp - 1
 		// A value that has arrived here meanwhile may have seen the first round, and must then not
-		// be replaced. The ceiling detects it; see putOp.ceilingExceeded.
+		// be replaced. The ceiling detects it; that key then keeps its dot.
 		replica.SetCeiling(x, stamp)
 	}
 }
 
-// sentObject returns the object to send to the replicas for the i-th key of the local write w, and
-// its encoding. That is normally the result of the write. A second round that keeps the dot is a
-// merge, and sends its input instead: the merged local object may contain part of a batch that is
-// not durable yet, and must not leave this node; see batch.go.
+// sentObject returns, for the i-th key of the local write w, the object whose latest value is the
+// write, and the encoded object to send to the replicas. Both are normally the result of the write.
+// A second round that keeps the dot is a merge, and sends its input instead: the merged local
+// object may contain part of a batch that is not durable yet, and must not leave this node; see
+// batch.go.
 func sentObject(w *replica.Work, i int) (version.Object, []byte) {
 	x := w.KeyAt(i)
-	if w.Kind == replica.WorkMerge {
+	switch {
+	case w.Kind == replica.WorkMerge:
 		return x.Object, x.Object.AppendTo(nil)
+	case x.Result.Yielded: // the client has not read the newer value of the result
+		return x.Object, x.Result.Encoded
 	}
 	return x.Result.Object, x.Result.Encoded
 }

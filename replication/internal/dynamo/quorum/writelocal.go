@@ -20,6 +20,7 @@ func (p *putOp) startLocalWrite(e *env.Env, isReplica bool, expires uint64) {
 		Key: op.Key, Value: op.Value, Expires: expires, Tombstone: op.Tombstone,
 		Seen: p.seen.Clock, Unread: p.seen.Unread,
 		Newest: p.newest, Blind: !op.HasContext && p.second == nil, Durability: op.Durability}
+	w.MarksBlind = p.mayBeHidden(e)
 	if p.fetched != nil {
 		w.HasFetched = true
 		w.Object = p.fetched.merged
@@ -79,4 +80,12 @@ func (p *putOp) keepObjects(w *replica.Work) {
 		p.mode.retireMarkers(p.others[i].Key, o)
 		p.others[i].Value = nil
 	}
+}
+
+// mayBeHidden reports whether a concurrent write may hide this one; see version.Sibling.IsBlind.
+// Only a majority of the owners can show that no earlier write has a later timestamp. A write that
+// may succeed without one, as on each side of a split network, therefore stays a visible sibling.
+func (p *putOp) mayBeHidden(e *env.Env) bool {
+	return !p.op.HasContext && ring.HasNewFeatures(e.Level()) && !p.op.Sloppy &&
+		p.need > len(e.Place.Owners(p.part))/2
 }

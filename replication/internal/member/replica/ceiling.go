@@ -25,16 +25,28 @@ func (e *CeilingError) Error() string {
 }
 
 // checkCeilings returns a *CeilingError if the stored object of any key of w has reached that key's
-// ceiling. Otherwise it returns the highest ceiling of the keys.
+// ceiling, except in a second round. Otherwise it returns the highest ceiling of the keys.
 func checkCeilings(w *Work, changes []change) (highest version.Stamp, err error) {
 	for i := range changes {
 		ceiling := w.KeyAt(i).ceiling
-		if found := changes[i].old.MaxStamp(); ceiling > 0 && found >= ceiling {
+		found := changes[i].old.MaxStamp()
+		if ceiling > 0 && found >= ceiling && !w.IsSecondRound {
 			return 0, &CeilingError{found}
 		}
 		highest = max(highest, ceiling)
 	}
 	return highest, nil
+}
+
+// yield completes a second round for a key that has meanwhile received a newer value. Its writer
+// may have read the value of the first round, which a new dot would bring back. The write therefore
+// keeps its dot, and takes effect before the newer value. The result includes that value, so the
+// replicas that acknowledge it no longer return the values that the write has found.
+func (c *change) yield(w *Work) error {
+	if c.stub != nil {
+		return errNeedsValues
+	}
+	return c.setResult(version.Merge(c.old, w.Object, c.policy), w)
 }
 
 // limitTimestamp returns the timestamp of a write. The first argument is the reading of the node's

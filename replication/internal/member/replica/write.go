@@ -96,6 +96,15 @@ func (wr *writer) update(w *Work) error {
 			ceiling = x.ceiling
 		}
 
+		x.Result.Yielded = w.IsSecondRound && c.old.MaxStamp() >= ceiling
+		if x.Result.Yielded {
+			if err := c.yield(x); err != nil {
+				return err
+			}
+			size += len(x.Key) + len(c.object) + MaxEntryOverhead
+			continue
+		}
+
 		// A blind write replaces every stored value, as if its client had read them.
 		seen := x.Seen
 		if w.Blind {
@@ -117,6 +126,8 @@ func (wr *writer) update(w *Work) error {
 			Tombstone: x.Tombstone,
 			Value:     x.Value,
 			Expires:   x.Expires,
+			IsBlind: w.MarksBlind && !x.Tombstone && c.policy == version.KeepSiblings &&
+				!cas.IsCommitKey(c.key),
 		}
 
 		if w.ChangesExpiryAt != 0 {
