@@ -2,11 +2,11 @@ package core_test
 
 import (
 	"fmt"
-	"slices"
 	"testing"
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/lsm/roundtrip"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
@@ -46,20 +46,18 @@ func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 		l.Net.After(time.Millisecond, func() { stall(l) })
 	}
 	crash := func(l *steadyLoad) { l.Nodes[0].Crash() }
-	// Whether a failover completes before the stall at the start of a burst ends depends on the phase of the pings.
-	never, always, either := []bool{false}, []bool{true}, []bool{false, true}
 	for name, c := range map[string]struct {
 		fault     func(*steadyLoad)
 		requests  int // at each node
 		longPolls int
-		failsOver []bool // the outcomes that are allowed
+		failsOver bool
 		longest   time.Duration
 	}{
-		"a peer stalls in a burst":         {stallLater, 3000, 0, never, 400 * time.Millisecond},
-		"a peer stalls as a burst begins":  {stall, 3000, 0, either, 400 * time.Millisecond},
-		"a peer stalls without a burst":    {stall, loadKeys, 0, always, 400 * time.Millisecond},
-		"a peer dies in a burst":           {crash, 3000, 0, always, 2 * time.Second},
-		"a peer dies beside idle watchers": {crash, loadKeys, 2000, always, 250 * time.Millisecond},
+		"a peer stalls in a burst":         {stallLater, 3000, 0, false, 400 * time.Millisecond},
+		"a peer stalls as a burst begins":  {stall, 3000, 0, true, 400 * time.Millisecond},
+		"a peer stalls without a burst":    {stall, loadKeys, 0, true, 400 * time.Millisecond},
+		"a peer dies in a burst":           {crash, 3000, 0, true, 2 * time.Second},
+		"a peer dies beside idle watchers": {crash, loadKeys, 2000, true, 250 * time.Millisecond},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newSteadyLoad(t, 5)
@@ -72,7 +70,7 @@ func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 			}
 			c.fault(l)
 			r := l.burst(c.requests, l.Nodes[1:])
-			if r.failed > 0 || !slices.Contains(c.failsOver, r.moves > 0) || r.longest > c.longest {
+			if r.failed > 0 || r.moves > 0 != c.failsOver || r.longest > c.longest {
 				t.Errorf("got %+v", r)
 			}
 		})
@@ -104,5 +102,25 @@ func TestWaitingRequestsDoNotDelayAFailover(t *testing.T) {
 	l.RunAtMost(time.Minute, func() bool { return left == 0 })
 	if took := l.Net.Now() - began; took > 400*time.Millisecond {
 		t.Errorf("the failover takes %v", took)
+	}
+}
+
+// A reply from just before a burst made all of its requests count as load. A peer that died then was replaced a
+// second later than at any other moment.
+func TestReplyBeforeABurstDoesNotDelayAFailover(t *testing.T) {
+	testform.Slow(t)
+	l := newSteadyLoad(t, 5)
+	l.burst(loadKeys, l.Nodes) // elects the leaders
+	l.RunFor(time.Second)
+	for _, n := range l.Nodes[1:] {
+		n.Do(func(c *sim.Core) {
+			c.Env.Probe(l.Nodes[0].ID)
+			c.Env.Ping(l.Nodes[0].ID)
+		})
+	}
+	l.RunFor(roundtrip.CheckInterval - time.Millisecond) // the next check finds the whole burst in flight
+	l.Nodes[0].Paused = true
+	if r := l.burst(3000, l.Nodes[1:]); r.failed > 0 || r.longest > 400*time.Millisecond {
+		t.Errorf("got %+v", r)
 	}
 }
