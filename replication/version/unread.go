@@ -1,6 +1,10 @@
 package version
 
-import "slices"
+import (
+	"slices"
+
+	"kvd/replication/fields"
+)
 
 // Context is a decoded causal context: the writes that the next write of a client replaces. Those
 // are the dots that Clock covers, except for Unread.
@@ -71,14 +75,14 @@ func (c Context) Markers(o Object, now Stamp) (markers Clock) {
 // After returns the context of a write that had the context c and has produced o. The write is the
 // sibling with the highest timestamp. The context covers the tombstones of other clients too: they
 // hide no value, and would otherwise pile up. The exception is one that follows an unread value of
-// the same actor, because a coordinator that lacks that value could not replace it.
+// the same actor, because a coordinator that lacks that value could not replace it. A purged value
+// is unread like any other, because another replica may have extended its expiry; see mergeCopies.
 func (c Context) After(o Object) Context {
 	next := Context{Clock: o.Clock}
 	own := o.MaxStamp()
 	for _, s := range o.Siblings {
 		isEarlier := func(d Dot) bool { return d.Actor == s.Dot.Actor && d.Seq < s.Dot.Seq }
-		isValue := !s.Tombstone && !s.Emptied
-		if s.Stamp != own && (isValue || slices.ContainsFunc(next.Unread, isEarlier)) {
+		if s.Stamp != own && (!s.Tombstone || slices.ContainsFunc(next.Unread, isEarlier)) {
 			next.Unread = append(next.Unread, s.Dot)
 		}
 	}
@@ -96,10 +100,24 @@ func (c Context) After(o Object) Context {
 	return next
 }
 
-// HasTombstoneAfter reports whether o has a tombstone that c does not cover, from a later
-// millisecond than the given Unix time.
-func (o Object) HasTombstoneAfter(millis uint64, c Context) bool {
+// HasTombstoneAfter reports whether o has a tombstone that c does not cover, with a later
+// timestamp than the given one.
+func (o Object) HasTombstoneAfter(stamp uint64, c Context) bool {
 	return slices.ContainsFunc(o.Siblings, func(s Sibling) bool {
-		return s.Tombstone && uint64(s.Stamp>>16) > millis && !c.Covers(s.Dot)
+		return s.Tombstone && uint64(s.Stamp) > stamp && !c.Covers(s.Dot)
 	})
+}
+
+// StampOf returns the timestamp in the encoded context of a cluster, or 0 for any other. After a
+// write, it is that of the write. Unlike [ParseContext], it verifies and allocates nothing.
+func StampOf(context []byte) Stamp {
+	d := fields.Decoder{Rest: context}
+	if format := d.Byte(); format != contextFormat && format != unreadFormat {
+		return 0
+	}
+	for n := d.Uvarint(); n > 0 && d.Reason == ""; n-- {
+		d.Fixed64()
+		d.Uvarint()
+	}
+	return Stamp(d.Uvarint())
 }

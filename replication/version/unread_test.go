@@ -111,13 +111,29 @@ func FuzzContextWithUnreadSiblings(f *testing.F) {
 		for i := range 8 {
 			b = append(b, byte(sum>>(8*i)))
 		}
+		unverified := StampOf(b)
 		c, stamp, err := ParseContext(b, 1, nil)
 		if err != nil {
 			return
+		}
+		if unverified != stamp {
+			t.Errorf("%x has the timestamp %d, not %d", b, stamp, unverified)
 		}
 		c.After(Object{}.Without(c)).AppendTo(nil, stamp, 1, nil)
 		if len(c.Clock.Writes()) == len(c.Clock) && !bytes.Equal(c.AppendTo(nil, stamp, 1, nil), b) {
 			t.Errorf("%x is accepted, and encoded otherwise", b)
 		}
 	})
+}
+
+// The coordinator has missed the extension of another client's value, and has purged that value.
+func TestContextOfAWriteCoversNoPurgedValue(t *testing.T) {
+	theirs := Object{}.Update(nil, Sibling{Dot: Dot{1, 1}, Stamp: 1, Value: []byte("theirs"), Expires: 10}, KeepSiblings)
+	extended, _ := theirs.ChangeExpiry(ExpiryChange{Seen: theirs.Clock, Now: 5, Dot: Dot{1, 2}, Stamp: 2})
+	written := theirs.Emptied(20).Update(nil, Sibling{Dot: Dot{2, 1}, Stamp: 3, Value: []byte("mine")}, KeepSiblings)
+
+	left := Merge(written, extended, KeepSiblings).Without(Context{}.After(written)).Values()
+	if len(left) != 1 || string(left[0].Value) != "theirs" {
+		t.Errorf("the next write leaves %+v", left)
+	}
 }

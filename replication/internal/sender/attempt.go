@@ -37,6 +37,7 @@ type Target struct {
 	SharedBytes int
 	Peer        *Peer
 	Tickets     *attempt.Table // the latest ticket of each partition
+	Deletes     *Deletes       // shared by all calls of the sender
 }
 
 // method is the way in which an attempt is sent. It determines what the sender can do if the
@@ -81,6 +82,10 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 
 	switch c.method {
 	case bounded:
+		// A delete that completes after the first attempt may have followed it.
+		if !c.write.isInDoubt() && op.Kind == wire.KindWrite {
+			c.write.deleted = to.Deletes.stampOf(op.Key)
+		}
 		c.write.Prepare(&sent, to.SharedBytes, &to.Peer.Clock, now)
 		if to.HasNewFeatures {
 			sent.FirstSent = c.write.FirstSent(&to.Peer.Clock)
@@ -145,6 +150,9 @@ func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action
 	body, err := Decode(op, response)
 	switch {
 	case err == nil:
+		if c.method == bounded && op.Kind == wire.KindWrite && op.Tombstone {
+			c.to.Deletes.note(op.Key, body)
+		}
 		return Action{Step: Finish, Response: response, Body: body}
 	case !isOutcome && c.mayLeaveNode(err):
 		// The node may be cut off from its peers, so the write continues at another one.

@@ -40,6 +40,7 @@ type Write struct {
 	isShared       bool          // the last attempt was part of a multi-key request
 	sent, margin   time.Duration // of the last attempt
 	firstSent      time.Duration // of the first attempt that may have been applied
+	deleted        uint64        // the timestamp that Deletes had for the key at firstSent
 }
 
 // Prepare sets the floor and the ceiling of op for the next attempt, which goes to a node with the
@@ -59,7 +60,13 @@ func (w *Write) Prepare(op *wire.Op, sharedBytes int, clock *Clock, now time.Dur
 
 // FirstSent returns wire.Op.FirstSent for the next attempt, which goes to a node with the given
 // clock. It is computed anew each time, because a refusal may have corrected the estimate.
-func (w *Write) FirstSent(clock *Clock) uint64 { return min(clock.at(w.firstSent), w.floor) }
+func (w *Write) FirstSent(clock *Clock) uint64 {
+	if !w.isInDoubt() {
+		return 0
+	}
+	millis := min(clock.at(w.firstSent), w.floor)
+	return max((millis+1)<<16-1, w.deleted) // the first is the last timestamp of that millisecond
+}
 
 // ValueBytes returns the size of the values that op writes.
 func ValueBytes(op *wire.Op) int {

@@ -27,6 +27,7 @@ type goClient struct {
 	rng     *rand.Rand
 	peers   map[ring.NodeID]*sender.Peer
 	tickets attempt.Table
+	deletes sender.Deletes
 }
 
 func newGoClient(s *Cluster, rng *rand.Rand) *goClient {
@@ -72,6 +73,7 @@ func (c *goCall) attempt() {
 
 	to := sender.Target{Addr: string(id), TakesAttempts: true, Peer: c.peers[id],
 		Tickets: &c.tickets, IsLinearizable: strings.HasPrefix(string(c.op.Key), ring.Atomic+"/")}
+	to.Deletes = &c.deletes
 	to.HasNewFeatures = c.node.Up && ring.HasNewFeatures(c.node.Core.Env.Level())
 	sent := c.call.Prepare(&c.op, to, now)
 	isOver := false

@@ -8,6 +8,7 @@ import (
 	"kvd/lsm/budget"
 	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/stats"
 )
@@ -59,6 +60,7 @@ type shared struct {
 	controlDue        atomicDuration // see Env.ExpectControlStep
 
 	retention retention
+	deletes   sender.Deletes // those that this node has forwarded
 
 	detector         verdict.Detector // belongs to the control shard; see verdict.go
 	samples          verdict.Samples  // of the local replica
