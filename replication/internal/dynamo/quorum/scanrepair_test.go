@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
@@ -206,5 +207,54 @@ func TestListingDuringAMoveRepairsTheNewOwner(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+var replicaFaults = map[string]func(*sim.Node){
+	"full":    func(n *sim.Node) { n.Disk.Full = true },
+	"slow":    func(n *sim.Node) { n.Degrade(sim.Slowness{Reads: time.Minute, Syncs: time.Minute}) },
+	"hung":    func(n *sim.Node) { n.Hang() },
+	"stopped": func(n *sim.Node) { n.Paused = true },
+}
+
+// The faulty owner is the stale one, or one of the two that have the keys.
+func TestOneFaultyReplicaFailsNoListing(t *testing.T) {
+	testform.Slow(t)
+	for fault, harm := range replicaFaults {
+		for name, list := range listings {
+			for variant := range 4 {
+				t.Run(fmt.Sprint(fault, " ", name, variant), func(t *testing.T) {
+					s := sim.QuietCluster(t, 3, withoutBackgroundRepair)
+					want := numbered("{t}%d", 20, "v")
+					writeWithout(t, s, s.Nodes[0], want, s.Nodes[1])
+					faulty := variant % 2
+					harm(s.Nodes[faulty])
+					wantListed(t, s, s.Nodes[(faulty+1+variant/2)%3], list, want)
+				})
+			}
+		}
+	}
+}
+
+// No repair is possible, but four of the five owners show the state that a quorum has.
+func TestFullClusterCanBeListedBesideAFaultyReplica(t *testing.T) {
+	testform.Slow(t)
+	for fault, harm := range replicaFaults {
+		for name, list := range listings {
+			t.Run(fault+" "+name, func(t *testing.T) {
+				s := sim.ChangingCluster(t, 5, 5)
+				if _, err := s.Put(s.Nodes[0], "{t}", "on five", ring.All, true); err != nil {
+					t.Fatal(err)
+				}
+				for _, n := range s.Nodes[1:] {
+					n.Disk.Full = true
+				}
+				mustCall(t, s, s.Nodes[0], &wire.Op{Kind: wire.KindWrite, Key: []byte("{t}"),
+					Value: []byte("on one"), Level: ring.One})
+				s.RunFor(10 * time.Millisecond)
+				harm(s.Nodes[4])
+				wantListed(t, s, s.Nodes[0], list, map[string]string{"{t}": "on five"})
+			})
+		}
 	}
 }
