@@ -136,3 +136,29 @@ func TestExtensionReachesAReplicaThatHasPurgedTheValue(t *testing.T) {
 		t.Errorf("the expiry indexes have %d entries", indexed)
 	}
 }
+
+// The owner that has returned lacks the value, and the two others are down.
+func TestSloppyExpiryChangeFindsAValueOnFallbackReplicas(t *testing.T) {
+	s := sim.QuietCluster(t, 5, withoutBackgroundRepair)
+	owners, others := s.Owners("k")
+	for _, n := range owners {
+		n.Crash()
+	}
+	s.RunFor(20 * time.Second)
+	mustCall(t, s, others[0], &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("v"), Sloppy: true})
+	owners[0].Start()
+	s.RunFor(20 * time.Second)
+
+	// The read through a fallback replica has not yet repaired the owner.
+	clock := storedAt(others[0]).Clock
+	context := version.EncodeContext(clock, storedAt(others[0]).MaxStamp(), owners[0].Core.Env.Config.Cluster, []byte("k"))
+	if len(clock) == 0 || len(storedAt(owners[0]).Clock) > 0 {
+		t.Fatal("the value is not only on the fallback replicas")
+	}
+	change := expiryChange(wire.Response{Context: context}, time.Hour)
+	change.Sloppy = true
+	mustCall(t, s, owners[0], change)
+	if v := storedAt(owners[0]).Values(); len(v) != 1 || v[0].Expires == 0 {
+		t.Errorf("the owner has %+v", v)
+	}
+}

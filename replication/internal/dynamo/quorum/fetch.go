@@ -21,7 +21,8 @@ import (
 //   - A change of expiry needs the value that its client has read, and merges it likewise.
 //
 // A majority has every write that a quorum has acknowledged. A write that can succeed without a
-// majority waits only briefly for it, and any other is refused without one.
+// majority waits only briefly for it, and any other is refused without one. A sloppy write
+// also reads the fallback replicas, which alone may have what a sloppy read has returned.
 type fetchOp struct {
 	put     *putOp // not registered until all of its keys have been fetched
 	id      uint64
@@ -31,6 +32,7 @@ type fetchOp struct {
 	stale   []ring.NodeID // those of waiting that had another partition epoch
 	missing int           // further responses, after which one is from every majority
 	limit   time.Duration // until when a write that needs a majority waits for it
+	alarm   env.Alarm
 }
 
 // fetchState is the part of a putOp that its fetchOps share.
@@ -65,8 +67,8 @@ func (p *putOp) fetchKey(e *env.Env, key []byte) {
 	}
 
 	slowest := time.Duration(0)
-	for _, id := range owners {
-		if id != e.Self && e.Reachable(id) {
+	for _, id := range p.mode.readOrder(nil, p.part, isStrict(e, &p.op)) {
+		if id != e.Self {
 			f.waiting = append(f.waiting, id)
 			slowest = max(slowest, e.HedgeDelay(id))
 			f.query(e, id)
@@ -82,7 +84,7 @@ func (p *putOp) fetchKey(e *env.Env, key []byte) {
 	}
 	p.fetched.pending++
 	e.Begin(f.id, f)
-	e.WakeAt(f.id, min(e.Now.Since+env.SilentAfter+slowest, halfTime))
+	f.alarm.Set(e, f.id, min(e.Now.Since+env.SilentAfter+slowest, halfTime))
 }
 
 func (f *fetchOp) query(e *env.Env, owner ring.NodeID) {
@@ -100,14 +102,15 @@ func (f *fetchOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 		if !slices.Contains(f.stale, from) {
 			f.stale = append(f.stale, from)
 		}
-		e.WakeAt(f.id, e.Now.Since+recheckPause)
+		f.alarm.Set(e, f.id, e.Now.Since+recheckPause)
 		return
 	}
 	f.waiting = env.Without(f.waiting, from)
 
 	p := f.put
 	theirs, err := version.DecodeObject(bytes.Clone(m.Object))
-	if m.Ack == env.AckOK && (err == nil || len(m.Object) == 0) {
+	isRead := m.Ack == env.AckOK && (err == nil || len(m.Object) == 0)
+	if isRead && e.Place.Owns(from, p.part) {
 		f.missing--
 	}
 	if len(p.seen.Unread) > 0 || p.op.OnlyExpiry {
@@ -135,6 +138,10 @@ func (p *putOp) needsFurtherOwners() bool {
 
 // Wake gives up on the owners that have not responded, unless the write cannot do without them.
 func (f *fetchOp) Wake(e *env.Env) {
+	if !f.alarm.IsDue(e) {
+		return // an earlier alarm has replaced this one
+	}
+
 	f.put.warnForwarderIfCutOff(e)
 	isLost := func(id ring.NodeID) bool { return e.IsResponseLost(id, f.began) }
 	f.waiting = slices.DeleteFunc(f.waiting, isLost)
@@ -143,7 +150,7 @@ func (f *fetchOp) Wake(e *env.Env) {
 			f.query(e, id)
 		}
 		f.stale = nil
-		e.WakeAt(f.id, min(e.Now.Since+env.SilentAfter, f.limit))
+		f.alarm.Set(e, f.id, min(e.Now.Since+env.SilentAfter, f.limit))
 		return
 	}
 	f.end(e)

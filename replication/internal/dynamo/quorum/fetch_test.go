@@ -7,7 +7,9 @@ import (
 	"time"
 
 	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/sender"
 	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -176,4 +178,91 @@ func TestWriteBelowTheNewestLevelReturnsAClock(t *testing.T) {
 		t.Errorf("the context is %x", mine)
 	}
 	wantValues(t, s, n, "k", "second", "theirs")
+}
+
+// The first coordinator's clock is ahead. The client's own delete then seems to follow its put, and a
+// delete that does follow it can have a timestamp in the same millisecond.
+func TestRepeatedPutTellsItsOwnDeleteFromALaterOne(t *testing.T) {
+	for _, isDeletedAgain := range []bool{false, true} {
+		s := sim.ChangingCluster(t, 3, 3)
+		owners, _ := s.Owners("k")
+		ahead := owners[0]
+		ahead.Clock = 800 * time.Millisecond
+		var deletes sender.Deletes
+		attempt := func(call *sender.Call, op *wire.Op, n *sim.Node, peer *sender.Peer) (response []byte) {
+			peer.Clock.Assume(fixture.WallMillis+n.Clock.Milliseconds(), 0)
+			to := sender.Target{TakesAttempts: true, HasNewFeatures: true, Peer: peer, Deletes: &deletes}
+			sent := call.Prepare(op, to, s.Net.Now())
+			s.Send(n, &sent, sim.Timeout, func(r []byte) { response = r })
+			s.Until(t, "a response", func() bool { return response != nil })
+			return response
+		}
+		complete := func(call *sender.Call, op *wire.Op, n *sim.Node) error {
+			for peer := new(sender.Peer); ; {
+				next := call.Responded(op, attempt(call, op, n, peer), s.Net.Now())
+				if next.Step != sender.SameNode {
+					return next.Err
+				}
+			}
+		}
+		newCall := func() *sender.Call { return new(sender.New(sender.Limits{Deadline: time.Hour}, 1)) }
+		remove := func(n *sim.Node) {
+			if err := complete(newCall(), &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Tombstone: true}, n); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		remove(ahead)
+		call, put := newCall(), &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("v")}
+		if isDeletedAgain {
+			attempt(call, put, ahead, new(sender.Peer))
+			remove(owners[1])
+		} else {
+			lost := sender.Target{TakesAttempts: true, Peer: new(sender.Peer), Deletes: &deletes}
+			lost.Peer.Clock.Assume(fixture.WallMillis+ahead.Clock.Milliseconds(), 0)
+			call.Prepare(put, lost, s.Net.Now())
+		}
+		ahead.Crash()
+		s.Net.Run(call.Failed(put, wire.ErrInDoubt, s.Net.Now()).At)
+
+		err := complete(call, put, owners[1])
+		if errors.Is(err, wire.ErrInDoubt) != isDeletedAgain {
+			t.Errorf("deleted again %v: the repeat returns %v", isDeletedAgain, err)
+		}
+		s.WantValue(t, owners[2], "k", map[bool]string{false: "v"}[isDeletedAgain])
+	}
+}
+
+// Each response with another partition epoch began a further series of timers, and so of queries.
+func TestFetchRepeatsItsQueriesAtASteadyPace(t *testing.T) {
+	m := sim.NewScriptedCluster(t, 3, env.Switches{})
+	s := m.Cluster
+	owners, _ := s.Owners("k")
+	mine := emptyContext(t, s)
+	dropLinks(s, owners[2], func() {
+		writeWith(t, s, owners[0], mine, "theirs", ring.Quorum)
+		mine = writeWith(t, s, owners[0], mine, "first", ring.Quorum)
+	})
+	m.Decide(t, func(_ ring.Partition, o *ring.Ownership) { o.Since++ })
+	m.Tell(owners[0])
+	m.Tell(owners[1])
+
+	var queries []time.Duration
+	s.OnSend = func(to *sim.Node, msg []byte) {
+		switch kind := env.Kind(msg[0]); {
+		case kind == env.MsgTopology:
+			msg[0] = 0 // the recipient drops it
+		case kind == env.MsgRead && to == owners[0]:
+			queries = append(queries, s.Net.Now())
+		}
+	}
+	_, err := s.Call(owners[2], &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), HasContext: true, Context: mine})
+	if _, isUnavailable := errors.AsType[*wire.UnavailableError](err); !isUnavailable || len(queries) < 10 {
+		t.Fatalf("%d queries: %v", len(queries), err)
+	}
+	for i := 2; i < len(queries); i++ {
+		if pause, first := queries[i]-queries[i-1], queries[1]-queries[0]; pause < first/2 {
+			t.Fatalf("query %d of %d comes after %v instead of %v", i, len(queries), pause, first)
+		}
+	}
 }
