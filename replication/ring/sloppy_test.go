@@ -24,3 +24,13 @@ func TestInvalidSloppySettingsAreRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestLinearizableBucketLosesItsSloppySetting(t *testing.T) {
+	closed := Topology{Buckets: "a=siblings>linearizable",
+		Settings: Settings{SloppySetting("a"): SloppyOn, SloppySetting("b"): SloppyOn}}
+	for _, isEmpty := range []bool{true, false} {
+		if named := closed.Reopened("a", isEmpty).Settings.Sloppy().Named; named["a"] == isEmpty || !named["b"] {
+			t.Errorf("empty %v: the sloppy buckets are %v", isEmpty, named)
+		}
+	}
+}
