@@ -87,3 +87,23 @@ func TestWatcherHearsOfNoExpiryByWrongClocks(t *testing.T) {
 		})
 	}
 }
+
+func TestWatcherHearsOfAChangeOfExpiry(t *testing.T) {
+	s, w := watchedCluster(t, "b")
+	key := []byte("b/7")
+	owners, _ := s.Owners(string(key))
+	read, err := s.Get(owners[0], string(key), ring.All)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, err = s.Call(owners[0], &wire.Op{Kind: wire.KindWrite, Key: key, OnlyExpiry: true, HasContext: true,
+		Context: read.Context, TTL: 20_000, Durability: lsm.Sync})
+	if err != nil {
+		t.Fatal(err)
+	}
+	wantCopy(t, s, w, 40)
+	s.RunFor(25 * time.Second)
+	if w.Keys() != 39 || w.Resets != 0 || s.Failure != "" {
+		t.Errorf("%d keys, %d resets: %s", w.Keys(), w.Resets, s.Failure)
+	}
+}

@@ -308,7 +308,7 @@ func (b *bench) try(start state, q request, p plan) (r response, sites []site) {
 		return slices.ContainsFunc(sites, func(s site) bool { return s.isWrite && s.key == key })
 	})
 	switch {
-	case !slices.Contains(b.withRewrites(start, start.afterRequest(q, r), p), end):
+	case !slices.Contains(b.withRewrites(start, start.afterRequest(q, r), p, sites), end):
 		b.report("the replies are not true", start, q, p, r)
 	case len(p) == 0 && r.has(unknown):
 		b.report("the outcome is unknown without a fault", start, q, p, r)
@@ -318,18 +318,18 @@ func (b *bench) try(start state, q request, p plan) (r response, sites []site) {
 	return r, sites
 }
 
-// withRewrites adds the states in which a conflicting client's write comes after the request. Outside
-// linearizable buckets, that write replaces a value whose expiry the request changes, and so restores
-// the expiry that it has read.
-func (b *bench) withRewrites(start state, possible []state, p plan) []state {
-	for s, f := range p {
-		if !f.conflicts || s.method != "ExpireRead" || b.bucket == atomicBucket {
+// withRewrites applies the conflicting writes that have replaced a value while its expiry was being
+// changed. Such a write has an expiry of its own, so the change must count as the earlier of the two.
+// Only a cluster tells the new value from the old, which has the same bytes.
+func (b *bench) withRewrites(start state, possible []state, p plan, sites []site) []state {
+	for _, s := range sites {
+		isReplaced := p[s] != nil && p[s].conflicts && s.method == "ExpireRead"
+		if !isReplaced || !b.isCluster || b.bucket == atomicBucket {
 			continue
 		}
 		key := strings.TrimPrefix(s.key, b.bucket+"/")
-		for _, next := range slices.Clone(possible) {
-			*next.at(key) = *start.at(key)
-			possible = append(possible, next)
+		for i := range possible {
+			*possible[i].at(key) = *start.at(key)
 		}
 	}
 	return possible

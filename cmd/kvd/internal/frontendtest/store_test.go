@@ -28,6 +28,7 @@ type fault struct {
 	isApplied   bool // the store executes the call before it fails; a scan fails after its first key
 	waits       bool // the call takes until its deadline
 	conflicts   bool // the call does not fail, but another client rewrites its key just before it
+	deletes     bool // with conflicts: that client deletes the key instead
 }
 
 func (f *fault) fits(c storeCall) bool {
@@ -69,6 +70,11 @@ func run[T any](ctx context.Context, s *faultyStore, c storeCall, call func(f *f
 	f := s.inject(c)
 	switch {
 	case f == nil:
+		return call(nil)
+	case f.deletes:
+		if _, err := s.Store.Delete(ctx, []byte(c.key), client.WriteOptions{}); err != nil {
+			return none, err
+		}
 		return call(nil)
 	case f.conflicts:
 		if err := s.rewrite(ctx, []byte(c.key)); err != nil {

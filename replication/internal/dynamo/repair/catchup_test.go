@@ -188,6 +188,23 @@ func TestEmptyDiskAwaitsAnOwnerThatIsDown(t *testing.T) {
 	}
 }
 
+// The new disk has the first topology, like a node of a new cluster, until it has caught up with the stale owner.
+func TestEmptyDiskAwaitsAnOwnerBeforeItHasTheTopology(t *testing.T) {
+	s, wiped, _, _ := loseDiskBesideDownOwner(t, 3)
+	s.OnSend = func(to *sim.Node, message []byte) {
+		if to == wiped && env.Kind(message[0]) == env.MsgTopology {
+			message[0] = 0 // the node drops it
+		}
+	}
+	s.RunFor(30 * time.Second)
+	if version := wiped.Core.Env.Known.Version; version != 1 {
+		t.Fatalf("the node has the topology %d", version)
+	}
+	if wiped.Core.Repair.CatchUp.ReadsCount(ring.PartitionOf([]byte("k0"))) {
+		t.Error("the node no longer waits for the owner that is down")
+	}
+}
+
 func TestEmptyDiskDoesNotAwaitADeadOwner(t *testing.T) {
 	s, wiped, down, stale := loseDiskBesideDownOwner(t, 3)
 	down.Lost = true
