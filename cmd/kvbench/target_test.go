@@ -15,18 +15,26 @@ import (
 )
 
 // serve runs a node until the test ends.
-func serve(t *testing.T, cfg server.Config) *server.Server {
+func serve(t *testing.T, configs ...server.Config) *server.Server {
 	t.Helper()
 	t.Setenv("KVD_KNOWN_NODES", filepath.Join(t.TempDir(), "known_nodes"))
-	cfg.Dir = t.TempDir()
-	s, err := server.Open(t.Context(), cfg)
+	nodes := make([]*server.Server, len(configs))
+	err := testform.Together(len(configs), func(i int) error {
+		configs[i].Dir = t.TempDir()
+		s, err := server.Open(t.Context(), configs[i])
+		if err != nil {
+			return err
+		}
+		stopped := make(chan error)
+		go func() { stopped <- s.Run(t.Context()) }()
+		t.Cleanup(func() { <-stopped; _ = s.Close() })
+		nodes[i] = s
+		return nil
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	stopped := make(chan error)
-	go func() { stopped <- s.Run(t.Context()) }()
-	t.Cleanup(func() { <-stopped; _ = s.Close() })
-	return s
+	return nodes[0]
 }
 
 func TestClientURLOfStandaloneNode(t *testing.T) {
@@ -60,9 +68,9 @@ func TestClusterReportNamesNodesAndQuorums(t *testing.T) {
 		t.Fatal(err)
 	}
 	cfg := server.Config{ID: "n1", TLSDir: tls, Cluster: "n1=" + a + ",n2=" + b, Buckets: "atomic=linearizable"}
-	serve(t, cfg)
-	cfg.ID = "n2"
-	serve(t, cfg)
+	second := cfg
+	second.ID = "n2"
+	serve(t, cfg, second)
 	list, page := testaddr.Free()+","+a, filepath.Join(t.TempDir(), "r.html") // the first address is down
 	t.Setenv("KVD_TARGET", "")
 	t.Setenv("KVD_ADDR", list)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"path/filepath"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -84,11 +85,15 @@ func TestHostNamesResolveLate(t *testing.T) {
 		put <- code
 	}()
 	time.AfterFunc(500*time.Millisecond, func() { known.Store(true) })
+	var nodes sync.WaitGroup
 	for i := range addrs {
 		id := fmt.Sprintf("n%d", i+1)
-		serveInProcess(t, "--id", id, "--cluster", "n1="+addrs[0]+",n2="+addrs[1],
-			"--insecure-any-client", "--data", filepath.Join(dir, id))
+		nodes.Go(func() {
+			serveInProcess(t, "--id", id, "--cluster", "n1="+addrs[0]+",n2="+addrs[1],
+				"--insecure-any-client", "--data", filepath.Join(dir, id))
+		})
 	}
+	nodes.Wait()
 	if code := <-put; code != cli.ExitOK {
 		t.Errorf("put exited with %d", code)
 	}

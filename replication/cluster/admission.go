@@ -36,10 +36,6 @@ type admission struct {
 	clock      *clock
 	log        *slog.Logger
 
-	// beganWithoutData means that the node had no objects when it started, and that the bootstrap
-	// was not complete then; see FormerCluster.
-	beganWithoutData bool
-
 	rejected atomic.Pointer[rejectedError] // if set, client requests are rejected with it
 	// second is set when a second cluster counts this node as its member. It describes the last
 	// call from that cluster.

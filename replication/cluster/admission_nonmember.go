@@ -14,9 +14,8 @@ import (
 //
 //   - A single node has bootstrapped a cluster with a random ID. It refuses clients for as long as
 //     the non-member keeps connecting.
-//   - Nodes with a member list have bootstrapped a cluster with the ID of the real one. They refuse
-//     clients until they have rejoined it, or until all of them have completed the bootstrap. The
-//     latter is how an operator rebuilds a cluster on purpose.
+//   - Version 1.2 has started a node from an outdated member list, from which it has derived the ID
+//     of the real cluster. The node refuses clients until the bootstrap is complete.
 
 // WatchesNonMembers reports whether this node may have begun a second cluster: it is the only
 // member that its cluster has ever had, or has not completed the bootstrap.
@@ -30,7 +29,7 @@ func (a *admission) hasAlwaysBeenOnlyMember() bool {
 }
 
 // isBootstrapping reports whether this node was started with a list of several members, and still
-// has version 1 of the topology, which it has built from that list. A turn is such a version.
+// has version 1 of the topology, which it has built from that list.
 func (a *admission) isBootstrapping() bool {
 	return a.core.Env.PublishedVersion() == 1 && len(a.replica.Placement().Members) > 1
 }
@@ -40,7 +39,6 @@ type secondClusterError struct {
 	self, by, addr string    // this node, and the name and address of the non-member
 	seen           time.Time // when it last connected
 	hasList        bool      // this node was bootstrapped from a member list
-	hasData        bool      // this node may have stored data
 }
 
 func (e *secondClusterError) Error() string {
@@ -52,13 +50,9 @@ func (e *secondClusterError) Error() string {
 			rejoin)
 	}
 
-	advice := "If this node does not rejoin it within a minute, "
-	if e.hasData {
-		advice = "This node keeps the writes that it has stored since. To rejoin without them, "
-	}
 	return fmt.Sprintf("the --cluster list of %s is outdated: %s at %s belongs to a cluster that "+
-		"has grown from that list. %s%s. To build a new cluster instead, stop the old members, "+
-		"and start all listed nodes", e.self, e.by, e.addr, advice, rejoin)
+		"has grown from that list. To rejoin it without the writes that this node has stored "+
+		"since, %s", e.self, e.by, e.addr, rejoin)
 }
 
 func (e *secondClusterError) Unwrap() error { return wire.ErrDraining }
@@ -84,15 +78,11 @@ func (a *admission) handleNonMember(name string, own peerClaim, from caller) {
 	}
 
 	err := &secondClusterError{self: string(a.self), by: name, addr: from.addr,
-		seen: time.Now(), hasList: hasOutdatedList, hasData: !a.hasNoData()}
+		seen: time.Now(), hasList: hasOutdatedList}
 	if a.secondCluster() == nil {
 		a.log.Error("rejecting client requests", "reason", err)
 	}
 	a.second.Store(err)
-}
-
-func (a *admission) hasNoData() bool {
-	return a.beganWithoutData && a.replica.ObjectsWritten() == 0
 }
 
 // secondCluster returns an error while the node refuses clients because it has bootstrapped a
@@ -105,28 +95,4 @@ func (a *admission) secondCluster() error {
 		return err
 	}
 	return nil
-}
-
-// FormerCluster returns the address of a member of the cluster that this node should rejoin with
-// Rejoin, or "". There is one if this node has no data and an outdated member list, and
-// that member has called it.
-func (a *admission) FormerCluster() (addr string) {
-	if err := a.second.Load(); err != nil && a.isBootstrapping() && a.hasNoData() {
-		return err.addr
-	}
-	return ""
-}
-
-// Rejoin adopts the encoded topology that the caller has fetched from the address that
-// FormerCluster returned. It does nothing if FormerCluster no longer returns an address.
-func (a *admission) Rejoin(topology []byte) {
-	adopt := func() {
-		if a.FormerCluster() == "" {
-			return
-		}
-		if err := a.core.Topology.Manager.ApplyEncoded(topology); err != nil {
-			a.log.Error("cannot rejoin the cluster", "error", err)
-		}
-	}
-	a.loop.runInControl(adopt)
 }

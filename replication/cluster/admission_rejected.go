@@ -20,7 +20,7 @@ type rejectedError struct{ by []ring.NodeID }
 
 func (e *rejectedError) Error() string {
 	return fmt.Sprintf("this node is rejected by %s. Possible causes: it was declared dead or "+
-		"removed (join again with an empty data directory); its --cluster list, --buckets or "+
+		"removed (join again with an empty data directory); it belongs to another cluster; its "+
 		"certificate does not match the cluster's; or it is a copy of a running node",
 		env.JoinIDs(e.by))
 }

@@ -125,14 +125,13 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 			Guard: o.Node.Guard})
 	c.core.Env.UseMemory(o.Node.Memory)
 
-	// The version of the topology is 1 until the bootstrap is complete.
-	c.connect(db, known.Version == 1 && !replica.MayHaveObjects(store))
+	c.connect(db)
 	return c, nil
 }
 
 // connect creates the node and the parts around the core. The parts refer to each other, so none
 // may be used until all exist.
-func (c *Cluster) connect(db *lsm.DB, beganWithoutData bool) {
+func (c *Cluster) connect(db *lsm.DB) {
 	o := &c.options
 	scheduler := c.newScheduler()
 	c.node = node.NewInMember(db, o.Node, node.Member{Ring: c.Ring, Health: c.health,
@@ -163,8 +162,7 @@ func (c *Cluster) connect(db *lsm.DB, beganWithoutData bool) {
 	c.localMemory = newLocalMemory(o.Node.Memory)
 
 	c.admission = admission{self: o.Self, core: c.core, replica: c.replica, node: c.node,
-		loop: &c.loop, membership: &c.membership, clock: &c.clock, log: o.Logger,
-		beganWithoutData: beganWithoutData}
+		loop: &c.loop, membership: &c.membership, clock: &c.clock, log: o.Logger}
 	c.membership = membership{self: o.Self, core: c.core, replica: c.replica, log: o.Logger,
 		onChange: o.Members, gone: make(chan error, 1), published: c.placement().Members}
 	c.membership.loggedLevel.Store(c.core.Env.Level())

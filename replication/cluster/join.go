@@ -16,8 +16,7 @@ import (
 // member or to a standalone node.
 func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {
 	_, owned := errors.AsType[*ring.OwnedError](node.CheckUnowned(db))
-	_, err = db.Get(replica.IncarnationKey)
-	isEmpty = errors.Is(err, lsm.ErrNotFound)
+	isEmpty = lacks(db, replica.IncarnationKey)
 	// A member has claimed the database, but has never started on it, so the claim may be replaced.
 	if owned && isEmpty {
 		var b lsm.Batch
@@ -28,4 +27,14 @@ func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {
 		err = replica.EngineStore{DB: db}.Sync(lsm.Sync)
 	}
 	return isEmpty, err
+}
+
+// HasMemberList reports whether the node has started on this database with Options.Placement, or
+// with later members, rather than only with the first topology that it was given.
+func HasMemberList(db *lsm.DB) bool { return !lacks(db, replica.PlacementKey) }
+
+// lacks reports whether db certainly has no such key.
+func lacks(db *lsm.DB, key []byte) bool {
+	_, err := db.Get(key)
+	return errors.Is(err, lsm.ErrNotFound)
 }

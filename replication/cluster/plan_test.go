@@ -16,7 +16,7 @@ func TestMembersAndPlans(t *testing.T) {
 	l.awaitBootstrap()
 	c := l.client()
 	var m wire.ClusterMembers
-	for end := time.Now().Add(testnode.HangTimeout); m.Version < 4; time.Sleep(20 * time.Millisecond) {
+	for end := time.Now().Add(testnode.HangTimeout); m.Version < 3; time.Sleep(20 * time.Millisecond) {
 		var err error
 		if m, err = c.Members(t.Context(), nil, false); err != nil {
 			t.Fatal(err)

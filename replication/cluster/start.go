@@ -86,6 +86,10 @@ func (o *Options) firstTopology(db *lsm.DB) (register.Value, *ring.Topology, err
 		first := ring.Bootstrap(o.Placement, clusterID(o.Authority, o.Placement, o.Policies),
 			o.Buckets)
 		first.Level = max(first.Level, o.level)
+		// A node that has run before may belong to a cluster of version 1.2.
+		if lacks(db, replica.IncarnationKey) {
+			first.Level = max(first.Level, ring.AllowedLevel(o.Node.HoldsLevel))
+		}
 		first.Users = o.users
 		first.Settings = o.settings
 		first.Replicas = max(first.Replicas, o.Replicas)

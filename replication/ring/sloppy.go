@@ -39,7 +39,7 @@ func (s Settings) Sloppy() SloppyBuckets {
 // SloppyByDefault is like [Settings.Sloppy], except in a cluster that is being upgraded from
 // version 1.2 or may return to it. There all buckets are sloppy, as in that version.
 func (t *Topology) SloppyByDefault() SloppyBuckets {
-	if !HasNewFeatures(t.Level) && !t.IsNew() {
+	if !HasNewFeatures(t.Level) {
 		return SloppyBuckets{All: true}
 	}
 	return t.Settings.Sloppy()

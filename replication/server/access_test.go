@@ -179,12 +179,7 @@ func deploy(t *testing.T, members int) *deployment {
 				Cluster: strings.Join(list, ","), Buckets: "atomic=linearizable"})
 		}
 	}
-	for _, c := range configs {
-		c.Dir = t.TempDir()
-		s := open(t, c)
-		start(t, s)
-		d.nodes = append(d.nodes, s)
-	}
+	d.nodes = startTogether(t, configs)
 	// While the acceptors of a new cluster are being initialized, leaders change, which can leave a
 	// write in doubt.
 	for _, s := range d.nodes[:members] {

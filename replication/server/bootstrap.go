@@ -25,17 +25,8 @@ import (
 // (cluster.Cluster.WatchesNonMembers). A node "calls" another one when it opens a peer
 // connection to it, which it does only to the members of its own cluster.
 
-// bootstrapsSingle reports whether the node is about to create a cluster of one, with --id alone or
-// with a --cluster list that names only itself. That is not the case if it has a cluster to join
-// (c.seeds), or has discovered the topology of a new cluster (c.first); see member.go.
-func (c *memberStartup) bootstrapsSingle() bool {
-	listed, _ := parseMembers(c.s.Cluster) // validated by Config.Check
-	return c.isNew && c.seeds == nil && c.first == nil && len(listed) <= 1
-}
-
 // uniqueAuthority returns a value for ClusterOptions.Authority that gives a new cluster of one an
-// ID of its own. The ID is then stored in the topology. Nodes that bootstrap from a longer list
-// cannot use this, because each of them has to compute the same ID.
+// ID of its own. The ID is then stored in the topology.
 func uniqueAuthority(authority uint64) uint64 { return authority ^ rand.Uint64() }
 
 // prepareBootstrap checks that a node without --join and --cluster may create a cluster, and

@@ -1,21 +1,15 @@
 package server
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
-	"time"
 
 	"kvd/lsm/shellword"
 	"kvd/netquic"
-	"kvd/replication/cluster"
-	"kvd/replication/ring"
-	"kvd/replication/wire"
 )
 
 // bootstrapMarker marks the directory of a CA whose cluster was bootstrapped by a single node. A
@@ -91,68 +85,4 @@ func (c *memberStartup) markBootstrapped() {
 		0o644); err != nil {
 		c.log.Info("cannot record the bootstrap in the certificate directory", "error", err)
 	}
-}
-
-// detectRunningCluster checks whether the cluster of a node with no data and a --cluster list is
-// already running. The node may have lost its disk, and the membership may have changed since the
-// list was written, in which case the node rejoins. A listed node that is not a member is rejected,
-// because it may have been removed.
-func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
-	place, _, err := c.s.placement()
-	if err != nil {
-		return err
-	}
-
-	var others []string
-	for _, m := range place.Members {
-		if string(m.ID) != c.s.ID {
-			others = append(others, m.Addr)
-		}
-	}
-
-	if len(others) == 0 {
-		return nil
-	}
-
-	peers, err := c.client(others)
-	if err != nil {
-		return err
-	}
-	defer peers.Close()
-
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-
-	m, err := peers.Members(ctx, nil, false) // without a change, this is only a query
-	if err != nil {
-		return nil // no other node is up yet, or none has bootstrapped
-	}
-
-	for _, x := range m.Members {
-		if x.ID != ring.NodeID(c.s.ID) {
-			continue
-		}
-		// At epoch 1 the list is still current, and the node starts from it like the others.
-		if m.Epoch > 1 {
-			c.seeds = withMembers(others, &m, x.ID)
-			c.isEmpty, err = cluster.ClaimJoiner(c.db, x.ID)
-		}
-		return err
-	}
-
-	return &ConfigError{
-		fmt.Errorf("%s is not a member of the cluster at %s", c.s.ID, strings.Join(others, ", ")),
-		fmt.Sprintf("to join the cluster, run: kvd --join %s --tls %s --data %s",
-			shellword.Quote(others[0]), shellword.Quote(c.s.TLSDir), shellword.Quote(c.s.Dir))}
-}
-
-// withMembers adds the addresses of the members other than self to addrs. The addresses from the
-// --cluster list may not suffice for a join, because the node that has responded may be leaving.
-func withMembers(addrs []string, m *wire.ClusterMembers, self ring.NodeID) []string {
-	for _, x := range m.Members {
-		if x.ID != self && x.State != "lost" && x.Addr != "" && !slices.Contains(addrs, x.Addr) {
-			addrs = append(addrs, x.Addr)
-		}
-	}
-	return addrs
 }

@@ -9,19 +9,22 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
+	"kvd/lsm/shellword"
+	"kvd/replication/cluster"
 	"kvd/replication/internal/member/topology"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
 // This file lets nodes that have the same settings, except for their IDs, find their cluster or
-// create it. It applies if both of these settings are given:
+// create it. It is the only way to bootstrap a cluster of several nodes, and has two settings:
 //
 //   - Config.Cluster is "the list": the IDs and addresses of the initial members of a new cluster.
 //     Its first entry is "the first node".
-//   - Config.Join has the seeds, which are addresses at which running members may be found.
+//   - Config.Join may have seeds, which are further addresses at which running members may be found.
 //
 // A node without data polls all addresses in both settings, and joins the cluster of any member
 // that responds. Only the first node may bootstrap a new cluster, and only on evidence: every
@@ -34,14 +37,15 @@ import (
 // topology between the polls, and none can have obtained one from the others.
 //
 // A bootstrap begins with the first topology, which has version 1 and names the initial members.
-// The bootstrap is incomplete until all of them have started and have agreed on version 2.
+// It has the highest feature level that all of them allow. The bootstrap is incomplete until they
+// have agreed on version 2.
 //
 // A caller is a member of a running cluster that connects to this node as its peer, which shows
 // that the cluster exists. discoverypoll.go has the sessions and the poll, and member.go has the
 // rest of the startup (memberStartup).
 
 const (
-	firstPollPause = 100 * time.Millisecond
+	firstPollPause = 20 * time.Millisecond
 	lastPollPause  = time.Second
 	// firstPollWarning is how long an ordinary start may take before the wait is logged.
 	firstPollWarning = 5 * time.Second
@@ -51,28 +55,18 @@ const (
 // bootstraps: 4 s (see bootstrap.go). Tests shorten it.
 var callerWait = formerClusterWait
 
-// splitInitial moves the list from s.Cluster to s.initial if s.Join is set too, so that the rest of
-// the package treats the node as one that joins. The node's own entry in the list supplies defaults
-// for its address, zone and weight. An invalid list is left for checkInitial to report.
+// splitInitial copies the member list to s.initial. Without Join, the list also stays in s.Cluster,
+// where it overrides the recorded addresses of the members at every start. With Join, a node finds
+// members that have moved through the seeds instead; see relocate.go.
 func (s *settings) splitInitial() {
-	if s.Cluster == "" || s.Join == "" {
-		return
-	}
 	s.initial = s.Cluster
-	s.Cluster = ""
-	listed, _ := parseMembers(s.initial)
-	if at := indexOfMember(listed, s.ID); at >= 0 {
-		s.Advertise = cmp.Or(s.Advertise, listed[at].Addr)
-		s.Zone = cmp.Or(s.Zone, listed[at].Zone)
-		s.Weight = cmp.Or(s.Weight, listed[at].Weight)
+	if s.Join != "" {
+		s.Cluster = ""
+		s.applyListEntry()
 	}
 }
 
-func indexOfMember(members []ring.Member, id string) int {
-	return slices.IndexFunc(members, func(m ring.Member) bool { return string(m.ID) == id })
-}
-
-// checkInitial validates the settings of a node that has both Cluster and Join.
+// checkInitial validates the settings of a node that has a member list.
 func (s *settings) checkInitial() error {
 	switch {
 	case s.initial == "":
@@ -84,11 +78,11 @@ func (s *settings) checkInitial() error {
 			"--cluster")
 	}
 
-	listed, err := parseMembers(s.initial)
-	if err != nil {
+	if _, err := parseMembers(s.initial); err != nil {
 		return err
 	}
-	if _, err := s.newTopology(listed); err != nil {
+	_, err := s.placement()
+	if err != nil {
 		return &ConfigError{Err: err}
 	}
 
@@ -100,21 +94,32 @@ func (s *settings) checkInitial() error {
 	return err
 }
 
-// newTopology returns the first topology of a new cluster. Its ID is random, so that members and
-// clients of an earlier cluster with the same settings do not mistake it for their own.
-func (s *settings) newTopology(members []ring.Member) (*ring.Topology, error) {
+// newTopology returns the first topology of a new cluster of the listed nodes, with the addresses,
+// zones and weights that they have reported. Its ID is random, so that members and clients of an
+// earlier cluster with the same settings do not mistake it for their own.
+func (s *settings) newTopology(listed []ring.Member,
+	empty map[ring.NodeID]emptyNode) (*ring.Topology, error) {
+	var members []ring.Member
+	level := uint64(ring.Features)
+	for _, m := range listed {
+		n := empty[m.ID]
+		level = min(level, n.Level)
+		members = append(members, ring.Member{ID: m.ID, Addr: cmp.Or(n.Addr, m.Addr),
+			ClientAddr: n.ClientAddr, Zone: n.Zone, Weight: n.Weight})
+	}
 	return firstTopology(members, cmp.Or(s.Replicas, defaultReplicas), ring.WithAtomic(s.Buckets),
-		rand.Uint64())
+		rand.Uint64(), level)
 }
 
 func firstTopology(members []ring.Member, replicas int, buckets string,
-	clusterID uint64) (*ring.Topology, error) {
-	place, err := ring.NewPlacement(1, members, min(replicas, len(members)))
+	clusterID, level uint64) (*ring.Topology, error) {
+	place, err := firstPlacement(members, replicas)
 	if err != nil {
 		return nil, err
 	}
 	t := ring.Bootstrap(place, clusterID, buckets)
 	t.Replicas = replicas
+	t.Level = max(t.Level, level)
 	return t, nil
 }
 
@@ -131,7 +136,7 @@ func firstTopologyOf(r *wire.Ring, m *wire.ClusterMembers) (*ring.Topology, erro
 		members = append(members, ring.Member{ID: x.ID, Addr: x.Addr, ClientAddr: x.ClientAddr,
 			Zone: x.Zone, Weight: x.Weight})
 	}
-	return firstTopology(members, m.Replicas, m.Buckets, clusterID)
+	return firstTopology(members, m.Replicas, m.Buckets, clusterID, r.Level)
 }
 
 // encodeFirst returns a first topology in the form of ClusterOptions.Topology.
@@ -147,20 +152,27 @@ func encodeFirst(t *ring.Topology) []byte {
 //     cluster, and c.seeds is nil.
 //   - The node must ask a running cluster to add it. c.first is then nil, and c.seeds has the
 //     addresses to ask.
-func (c *memberStartup) discover(ctx context.Context) error {
-	// A node that has run on this directory without storing a topology was started from a member
-	// list alone, and has not seen the bootstrap complete. It may have stored writes, so it cannot
-	// confirm that it has no data.
+//
+// Both are nil if the node resumes a bootstrap that an earlier version has begun. That version has
+// stored no topology, but has derived it, with the cluster ID, from the list at every start.
+func (c *memberStartup) discover(ctx context.Context, isFirstStart bool) error {
+	c.s.applyListEntry()
+	listed, _ := parseMembers(c.s.initial) // validated by Config.Check
+	// A node that has run on this directory may have stored writes, so it cannot confirm.
 	if !c.isEmpty {
-		return &ConfigError{
-			fmt.Errorf("%s belongs to a cluster whose bootstrap is incomplete", c.s.Dir),
-			"start all nodes with --cluster alone until kvd health passes, and then add --join"}
+		for _, addr := range c.others(listed) {
+			c.seeds = append(c.seeds, addr)
+		}
+		if cluster.HasMemberList(c.db) {
+			c.seeds = nil
+		}
+		return nil
 	}
 
 	c.log.Info("this node has no data; looking for its cluster", "cluster", c.s.initial, "join",
 		c.s.Join)
 	for {
-		addr, err := c.awaitCluster(ctx)
+		addr, err := c.awaitCluster(ctx, listed, isFirstStart)
 		if err != nil {
 			return err
 		}
@@ -168,14 +180,17 @@ func (c *memberStartup) discover(ctx context.Context) error {
 			c.seeds = nil
 			return nil
 		}
-		if err = c.enterThrough(ctx, addr); err == nil {
-			return nil
+		err = c.enterThrough(ctx, addr)
+		if _, isPermanent := errors.AsType[*ConfigError](err); err == nil || isPermanent {
+			return err
 		}
 
 		c.log.Warn("cannot fetch the topology from a member; retrying", "address", addr, "error",
 			err)
-		if err := pauseDiscovery(ctx, lastPollPause); err != nil {
-			return err
+		select {
+		case <-ctx.Done():
+			return stoppedWaiting(ctx)
+		case <-time.After(lastPollPause):
 		}
 	}
 }
@@ -196,11 +211,22 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 	at := slices.IndexFunc(m.Members, func(x wire.MemberState) bool {
 		return string(x.ID) == c.s.ID
 	})
+	if at < 0 && c.s.Join == "" { // it may have been removed, and must not return by itself
+		return &ConfigError{fmt.Errorf("%s is not a member of the cluster at %s", c.s.ID, addr),
+			"to join that cluster, add --join " + shellword.Quote(addr)}
+	}
+
 	// The bootstrap is complete once the version of the topology exceeds 1. Until then, an initial
 	// member reconstructs the first topology. In every other case the node joins.
 	if m.Version > 1 || at < 0 {
 		c.log.Info("found a running cluster; joining it", "address", addr, "cluster", r.Cluster)
+		// The member that has responded may be leaving, and the listed ones may have left.
 		c.seeds = append([]string{addr}, c.seeds...)
+		for _, x := range m.Members {
+			if string(x.ID) != c.s.ID && x.State != "lost" && !slices.Contains(c.seeds, x.Addr) {
+				c.seeds = append(c.seeds, x.Addr)
+			}
+		}
 		return nil
 	}
 
@@ -217,68 +243,78 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 
 // awaitCluster runs one session, and returns the address of a running member. If this node
 // bootstraps the cluster instead, it returns "" and stores the first topology in c.first.
-func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err error) {
-	listed, _ := parseMembers(c.s.initial) // validated by Config.Check
-	isFirst := string(listed[0].ID) == c.s.ID
-	session, err := c.startSession(ctx, isFirst)
+// isFirstStart means that no member can know this node, so that it need not wait for callers.
+func (c *memberStartup) awaitCluster(ctx context.Context, listed []ring.Member,
+	isFirstStart bool) (member string, err error) {
+	session, err := c.startSession(ctx)
 	if err != nil {
 		return "", err
 	}
 	defer func() { err = errors.Join(err, session.end()) }()
 
+	// The node needs no poll of itself, which may be unable to reach its own listed address.
+	others := slices.DeleteFunc(slices.Clone(listed), func(m ring.Member) bool {
+		return m.ID == session.self.ID
+	})
 	began := time.Now()
 	// Warnings repeat once a minute (joinReminder). The time of the last one is backdated, so that
 	// the first comes after firstPollWarning.
 	warned := began.Add(firstPollWarning - joinReminder)
 	var previous map[ring.NodeID]emptyNode
 	for pause := firstPollPause; ; pause = min(2*pause, lastPollPause) {
-		hasListened := time.Since(began) >= callerWait
+		hasListened := isFirstStart || time.Since(began) >= callerWait
 		callers := session.callers()
-		member, results := c.poll(ctx, listed, slices.Concat(c.seeds, callers))
+		member, results := c.poll(ctx, others, slices.Concat(c.seeds, callers))
 		if member != "" {
 			return member, nil
 		}
 
-		empty, reason := confirmEmpty(results)
+		empty, reason := confirmEmpty(append(results, pollResult{node: session.self}))
 		switch {
 		case reason != nil:
 			// A cluster may exist, so keep polling.
-		case !isFirst:
+		case listed[0].ID != session.self.ID:
 			reason = fmt.Errorf("%s has not bootstrapped the cluster yet", listed[0].ID)
-		case hasListened && maps.Equal(empty, previous) && len(session.callers()) == len(callers):
+		case !maps.Equal(empty, previous):
+			pause = firstPollPause // the next poll can confirm this one
+		case hasListened && len(session.callers()) == len(callers):
 			// This poll has found the same sessions as the last one, and no member has called
 			// meanwhile.
 			c.log.Info("all nodes have confirmed that they have no data; bootstrapping a cluster",
 				"nodes", len(empty))
-			c.first, err = c.s.newTopology(initialMembers(listed, empty))
+			c.first, err = c.s.newTopology(listed, empty)
 			return "", err
+		default:
+			pause = max(min(pause, callerWait-time.Since(began)), firstPollPause)
 		}
 
 		previous = empty
+		session.explain(reason)
 		if reason != nil && time.Since(warned) > joinReminder {
 			warned = time.Now()
-			c.log.Warn("waiting for the cluster: no member responds, and a new cluster is "+
-				"bootstrapped only when all nodes have confirmed that they have no data", "reason",
-				reason)
+			c.log.Warn("waiting for the cluster", "reason", reason, "to_end_the_wait", waitAdvice)
 		}
 
-		if err := pauseDiscovery(ctx, pause); err != nil {
-			return "", err
+		select {
+		case <-ctx.Done():
+			return "", stoppedWaiting(ctx)
+		case addr := <-session.callWatcher.callers:
+			session.addCaller(addr)
+		case <-time.After(pause):
 		}
 	}
 }
 
-func pauseDiscovery(ctx context.Context, pause time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return fmt.Errorf("stopped while waiting for the cluster: %w", ctx.Err())
-	case <-time.After(pause):
-		return nil
-	}
+// waitAdvice says what ends the wait of a node without data.
+const waitAdvice = "start a member of the existing cluster, or, for a new cluster, all nodes " +
+	"of --cluster and --join"
+
+func stoppedWaiting(ctx context.Context) error {
+	return fmt.Errorf("stopped while waiting for the cluster: %w", ctx.Err())
 }
 
 // confirmEmpty returns the nodes of a poll by ID if every address has confirmed that its node has
-// no data. Otherwise it returns the first reason why a cluster may exist. A confirmation counts
+// no data. Otherwise it returns the reason why a cluster may exist. A confirmation counts
 // only if it comes from the node that the settings mean. Each result has:
 //
 //   - name, the polled address as the settings spell it;
@@ -287,11 +323,14 @@ func pauseDiscovery(ctx context.Context, pause time.Duration) error {
 //   - node, what the responding node has said about itself.
 func confirmEmpty(results []pollResult) (map[ring.NodeID]emptyNode, error) {
 	empty := map[ring.NodeID]emptyNode{}
+	var silent []string
 	for _, r := range results {
 		other, isKnown := empty[r.node.ID]
 		switch {
 		case r.err != nil:
-			return nil, fmt.Errorf("%s: %w", r.name, r.err)
+			silent = append(silent, fmt.Sprintf("%s (%v)",
+				strings.TrimPrefix(string(r.id)+" at "+r.name, " at "), r.err))
+			continue
 		case r.id != "" && r.id != r.node.ID:
 			return nil, fmt.Errorf("%s is the address of %s in --cluster, but %s responds there",
 				r.name, r.id, r.node.ID)
@@ -304,17 +343,10 @@ func confirmEmpty(results []pollResult) (map[ring.NodeID]emptyNode, error) {
 		empty[r.node.ID] = r.node
 	}
 
-	return empty, nil
-}
-
-// initialMembers returns the listed nodes with the addresses, zones and weights that they report.
-func initialMembers(listed []ring.Member, empty map[ring.NodeID]emptyNode) (all []ring.Member) {
-	for _, m := range listed {
-		n := empty[m.ID]
-		all = append(all, ring.Member{ID: m.ID, Addr: cmp.Or(n.Addr, m.Addr),
-			ClientAddr: n.ClientAddr, Zone: n.Zone, Weight: n.Weight})
+	if silent != nil {
+		return nil, fmt.Errorf("no confirmation from %s", strings.Join(silent, ", "))
 	}
-	return all
+	return empty, nil
 }
 
 // mayAdmitLater reports whether a cluster with the members m may refuse the join request of node id

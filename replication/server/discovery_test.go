@@ -29,13 +29,14 @@ type podSet struct {
 	addrs    []string
 	dir      string
 	listed   int
+	held     int // the node that holds the feature level, or -1
 }
 
 // portsTried selects ports below the ephemeral range, which no client takes while a pod is stopped.
 var portsTried atomic.Uint32
 
 func newPodSet(t *testing.T, listed int) *podSet {
-	p := &podSet{t: t, dir: t.TempDir(), template: Config{TLSDir: t.TempDir(), DrainTimeout: -1}}
+	p := &podSet{t: t, held: -1, dir: t.TempDir(), template: Config{TLSDir: t.TempDir(), DrainTimeout: -1}}
 	_, err := netquic.CreateAuthority(p.template.TLSDir)
 	check(t, err)
 	for len(p.addrs) < 5 {
@@ -81,6 +82,9 @@ func (p *testPod) hasLogged(text string) bool {
 func (p *podSet) config(i int) Config {
 	c := p.template
 	c.ID, c.Listen = fmt.Sprint("n", i), p.addrs[i]
+	if i == p.held {
+		c.MaxFeatureLevel = new(uint64(ring.BaseLevel))
+	}
 	if c.Join != "" { // a member list alone has the zones
 		c.Zone = fmt.Sprint("zone", i%3)
 	}
@@ -200,7 +204,7 @@ func TestNoBootstrapWhileANodeIsSilent(t *testing.T) {
 		_, err := confirmEmpty(results)
 		return err == nil
 	})
-	time.Sleep(5 * firstPollPause) // a wrong bootstrap would need two polls
+	time.Sleep(25 * firstPollPause) // a wrong bootstrap would need two polls
 	if first.hasLogged("bootstrapping") {
 		t.Fatal("the first node bootstrapped although n3 may have data")
 	}
@@ -212,11 +216,11 @@ func TestConfirmEmpty(t *testing.T) {
 	a, b := emptyNode{Session: 1, ID: "a", Addr: "a.kvd:1"}, emptyNode{Session: 2, ID: "b", Addr: "b.kvd:1"}
 	duplicate := emptyNode{Session: 3, ID: "a"}
 	for want, second := range map[string]pollResult{
-		"":                     {name: "b.kvd:1", isOwnName: true, node: b},
-		"b.kvd:1: no such":     {name: "b.kvd:1", err: errors.New("no such host")},
-		"but a responds there": {name: "b.kvd:1", id: "b", node: a},
-		"DNS record is stale":  {name: "b.kvd:1", isOwnName: true, node: a},
-		"two nodes use the ID": {name: "kvd:1", node: duplicate},
+		"":                      {name: "b.kvd:1", isOwnName: true, node: b},
+		"from b.kvd:1 (no such": {name: "b.kvd:1", err: errors.New("no such host")},
+		"but a responds there":  {name: "b.kvd:1", id: "b", node: a},
+		"DNS record is stale":   {name: "b.kvd:1", isOwnName: true, node: a},
+		"two nodes use the ID":  {name: "kvd:1", node: duplicate},
 	} {
 		empty, err := confirmEmpty([]pollResult{{name: "a.kvd:1", id: "a", node: a}, {name: "kvd:1", node: a}, second})
 		if want == "" && (err != nil || len(empty) != 2) ||

@@ -10,7 +10,9 @@ import (
 	"math/rand/v2"
 	"net"
 	"slices"
+	"strings"
 	"sync"
+	"sync/atomic"
 
 	"kvd/netquic"
 	"kvd/replication/client"
@@ -36,6 +38,7 @@ type emptyNode struct {
 	ClientAddr string      `json:"client_addr,omitempty"`
 	Zone       string      `json:"zone,omitempty"`
 	Weight     int         `json:"weight,omitempty"`
+	Level      uint64      `json:"level,omitempty"` // the feature level that it allows; 0 for version 1.2
 }
 
 func decodeEmptyNode(response []byte) (n emptyNode, err error) {
@@ -52,24 +55,30 @@ func decodeEmptyNode(response []byte) (n emptyNode, err error) {
 // emptySession is the transport handler of a node that has no data and waits for its cluster.
 type emptySession struct {
 	callWatcher
-	response []byte       // to emptyQuery
-	members  []string     // addresses of the members that have called
-	end      func() error // closes the port
+	self     emptyNode
+	response []byte                // to emptyQuery
+	refusal  atomic.Pointer[error] // of all other requests; see explain
+	isSecure bool                  // clients without credentials can connect
+	members  []string              // addresses of the members that have called
+	end      func() error          // closes the port
 }
 
-// startSession binds the node's port and serves emptyQuery on it. If watches is set, the session
-// also records the members that connect to this node as their peer, which proves that a cluster
-// exists; see callers.
-func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptySession, error) {
+// startSession binds the node's port and serves emptyQuery on it. The session also records the
+// members that connect to this node as their peer, which proves that a cluster exists; see callers.
+func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error) {
 	s := c.s
-	body, err := json.Marshal(emptyNode{Session: rand.Uint64() | 1, ID: ring.NodeID(s.ID),
-		Addr: s.Advertise, ClientAddr: s.AdvertiseClients, Zone: s.Zone, Weight: s.Weight})
+	self := emptyNode{Session: rand.Uint64() | 1, ID: ring.NodeID(s.ID), Addr: s.Advertise,
+		ClientAddr: s.AdvertiseClients, Zone: s.Zone, Weight: s.Weight,
+		Level: ring.AllowedLevel(s.holdsLevel())}
+	body, err := json.Marshal(self)
 	if err != nil {
 		return nil, err
 	}
 
-	session := &emptySession{callWatcher: callWatcher{make(chan string, 1)},
+	session := &emptySession{callWatcher: callWatcher{make(chan string, 1)}, self: self,
+		isSecure: s.Secure,
 		response: append([]byte{byte(wire.StatusOK)}, body...), end: func() error { return nil }}
+	session.explain(nil)
 	s.Listen = cmp.Or(s.Listen, s.Advertise)
 	if s.Listen == "" {
 		return session, nil // the node chooses its port when it joins, so no other node polls it
@@ -84,11 +93,9 @@ func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptyS
 	// The session takes over the bound server, and closes it when it ends.
 	server := c.server
 	c.server = nil
-	if watches {
-		if _, err := server.StartPeers(netquic.PeerOptions{}, session); err != nil {
-			closeTransport(server)
-			return nil, err
-		}
+	if _, err := server.StartPeers(netquic.PeerOptions{}, session); err != nil {
+		closeTransport(server)
+		return nil, err
 	}
 
 	ctx, cancel := context.WithCancel(ctx)
@@ -105,8 +112,23 @@ func (s *emptySession) Call(_ context.Context, req, dst []byte) ([]byte, error) 
 	if bytes.Equal(req, emptyQuery) {
 		return append(dst, s.response...), nil
 	}
-	return wire.AppendError(dst, fmt.Errorf("the node has no data and is waiting for its "+
-		"cluster: %w", wire.ErrDraining)), nil
+	return wire.AppendError(dst, *s.refusal.Load()), nil
+}
+
+// waitingError refuses a client of a node that is no member yet. The client tries another node.
+type waitingError string
+
+func (e waitingError) Error() string { return string(e) }
+func (e waitingError) Unwrap() error { return wire.ErrDraining }
+
+// explain sets the reason for the wait that clients are told, which may be nil. A secure node names
+// the addresses of others only in its log.
+func (s *emptySession) explain(reason error) {
+	text := fmt.Sprintf("%s has no data and waits for its cluster", s.self.ID)
+	if reason != nil && !s.isSecure {
+		text += ": " + reason.Error()
+	}
+	s.refusal.Store(new(error(waitingError(text + "; " + waitAdvice))))
 }
 
 // callers returns the addresses of the members that have called during the session. They are kept,
@@ -114,12 +136,16 @@ func (s *emptySession) Call(_ context.Context, req, dst []byte) ([]byte, error) 
 func (s *emptySession) callers() []string {
 	select {
 	case addr := <-s.callWatcher.callers:
-		if !slices.Contains(s.members, addr) {
-			s.members = append(s.members, addr)
-		}
+		s.addCaller(addr)
 	default:
 	}
 	return s.members
+}
+
+func (s *emptySession) addCaller(addr string) {
+	if !slices.Contains(s.members, addr) {
+		s.members = append(s.members, addr)
+	}
 }
 
 // pollResult is the outcome of polling one IP address.
@@ -180,7 +206,8 @@ func (c *memberStartup) poll(ctx context.Context, listed []ring.Member,
 					// host name of a seed. That check applies only if the name resolves to one
 					// address, and the initial member list has several nodes.
 					r := pollResult{name: target.Addr, id: target.ID, isOwnName: target.ID == "" &&
-						hasHostName(target.Addr) && len(addrs) == 1 && len(listed) > 1}
+						hasHostName(target.Addr) && len(addrs) == 1 &&
+						strings.Contains(c.s.initial, ",")}
 					r.node, r.err = query(addr)
 					record(r, addr)
 				})

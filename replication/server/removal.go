@@ -17,7 +17,6 @@ import (
 type peerHandler struct {
 	*cluster.Cluster
 	refused chan struct{} // wakes watchMembership
-	called  chan struct{} // wakes rejoinWhenCalled (rejoin.go); see AdmitPeer
 	book    *addressBook  // the addresses at which the members are reached
 	// A restored copy at a new address ignores rejections until searchesUntil. It looks for the
 	// other copies, and meanwhile dials the recorded addresses, where the originals may be running.
@@ -41,11 +40,6 @@ func (h *peerHandler) AdmitPeer(name, addr, rival string, claim []byte) string {
 	rejection := h.Cluster.AdmitPeer(name, h.book.inTopology(name, addr), rival, claim)
 	if rejection == "" {
 		h.book.calledFrom(name, addr)
-	}
-	// A node without data and with an outdated member list learns of its former cluster only when a
-	// member connects to it. It should then rejoin that cluster.
-	if h.FormerCluster() != "" {
-		signal(h.called)
 	}
 	return rejection
 }
@@ -75,10 +69,10 @@ func signal(to chan<- struct{}) {
 }
 
 // volumeHint completes the advice of removedError, which tells a removed node to empty its data
-// directory. s.initial is set if the node has both Config.Cluster and Config.Join. Those are the
-// settings of a Kubernetes pod template, so such a node gets advice for a pod.
+// directory. A Kubernetes pod template sets both Config.Cluster and Config.Join, so such a node
+// gets advice for a pod.
 func (s *settings) volumeHint() string {
-	if s.initial == "" {
+	if s.initial == "" || s.Join == "" {
 		return ""
 	}
 	return "; on Kubernetes, delete the pod's PersistentVolumeClaim and then the pod"

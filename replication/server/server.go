@@ -41,7 +41,7 @@ type Server struct {
 }
 
 // Open opens the database, binds the port, and bootstraps or joins a cluster if c asks for that. A
-// joining node waits until the cluster responds or ctx is canceled; ctx has no effect after Open
+// node without data waits until it is a member or ctx is canceled; ctx has no effect after Open
 // returns. If the directory or the port is in use, Open waits up to a second for it.
 //
 // The node serves requests once Run is called. The caller must call Close. On Windows, Open fails

@@ -49,6 +49,23 @@ func start(t testing.TB, s *Server) <-chan error {
 	return ran
 }
 
+// startTogether opens and runs nodes on empty directories.
+func startTogether(t testing.TB, configs []Config) []*Server {
+	nodes := make([]*Server, len(configs))
+	check(t, testform.Together(len(configs), func(i int) error {
+		configs[i].Dir = t.TempDir()
+		s, err := Open(t.Context(), configs[i])
+		if err == nil {
+			t.Cleanup(func() { check(t, s.Close()) })
+			s.Client().Timeout = time.Minute
+			start(t, s)
+		}
+		nodes[i] = s
+		return err
+	}))
+	return nodes
+}
+
 func put(t *testing.T, s *Server, key string) {
 	t.Helper()
 	_, err := s.Client().Put(t.Context(), []byte(key), []byte(key), client.WriteOptions{})

@@ -73,11 +73,9 @@ func threeNodes(b *testing.B) *client.ClusterClient {
 	for i := range 3 {
 		list = append(list, fmt.Sprintf("n%d=%s", i, testaddr.Free()))
 	}
-	var s *Server
+	var configs []Config
 	for i := range list {
-		s = open(b, Config{ID: fmt.Sprint("n", i), Dir: b.TempDir(), TLSDir: tls, Cluster: strings.Join(list, ","),
-			Buckets: "atomic=linearizable"})
-		start(b, s)
+		configs = append(configs, Config{ID: fmt.Sprint("n", i), TLSDir: tls, Cluster: strings.Join(list, ",")})
 	}
-	return s.Client()
+	return startTogether(b, configs)[2].Client()
 }

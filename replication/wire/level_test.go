@@ -28,17 +28,3 @@ func TestLevelByteCarriesSloppy(t *testing.T) {
 		t.Error("a request can be strict and sloppy")
 	}
 }
-
-func TestSloppyMarkIsSentOnlyToCurrentNodes(t *testing.T) {
-	members := []RingMember{{Addr: "current", Level: ring.Features}, {Addr: "old", Level: ring.BaseLevel},
-		{Addr: "down"}}
-	for _, m := range members {
-		risen := Ring{Level: ring.Features, Members: members}
-		upgrading := Ring{Level: ring.BaseLevel, Members: members} // each node may return to 1.2
-		isNew := Ring{Level: ring.BaseLevel, Members: members, IsNew: true}
-		if !risen.TakesSloppy(m.Addr) || upgrading.TakesSloppy(m.Addr) ||
-			isNew.TakesSloppy(m.Addr) != (m.Addr == "current") {
-			t.Errorf("wrong result for the node %q", m.Addr)
-		}
-	}
-}

@@ -21,7 +21,7 @@ func (c *Core) Ring() wire.Ring {
 	r := wire.Ring{Epoch: c.Env.Place.Epoch, Cluster: fmt.Sprintf("%016x", c.Env.Config.Cluster),
 		Replicas: c.Env.Place.N, Self: c.Env.Self, Objects: c.Env.Replica.ObjectCount(),
 		Level: c.Env.Level(), Buckets: c.Env.Topology.Buckets, Generation: new(c.Env.Generation()),
-		Restored: c.Env.IsRestored(), IsNew: c.Env.Topology.IsNew()}
+		Restored: c.Env.IsRestored()}
 
 	r.TakesAttempts = true
 	r.TakesSpans = true

@@ -140,8 +140,7 @@ signed 64-bit integer in decimal, and a key that does not exist counts as 0. The
 expiry time unless --ttl or --expires is given.
 
 KEY must be in a linearizable bucket (see "kvd bucket"). By default, keys that start with "atomic/"
-are linearizable, except in a cluster that was bootstrapped with --cluster.
-Concurrent increments are never lost.`,
+are linearizable. Concurrent increments are never lost.`,
 		Example: "  kvd incr atomic/visits\n" +
 			"  kvd incr atomic/stock -- -3    # subtract 3; a negative number must follow --",
 		Args: func(_ *cobra.Command, args []string) error {

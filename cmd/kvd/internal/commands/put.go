@@ -25,10 +25,9 @@ after that get command are kept as siblings (concurrent values), unless the buck
 another rule for concurrent writes (see "kvd bucket"). --context also works on a standalone node.
 
 The --if-* flags make the write conditional. They require a key in a linearizable bucket (see
-"kvd bucket"). By default, keys that start with "atomic/" are linearizable, except in a cluster
-that was bootstrapped with --cluster. If the condition is not met, nothing is
-written and the exit code is 4. The current value and version are then printed on stderr, and with
--o json also on stdout.`
+"kvd bucket"). By default, keys that start with "atomic/" are linearizable. If the condition is not
+met, nothing is written and the exit code is 4. The current value and version are then printed on
+stderr, and with -o json also on stdout.`
 
 const putExample = `  kvd put greeting 'hello, world'
   kvd put photo - < photo.jpg                       # read the value from stdin

@@ -2,6 +2,7 @@ package demo
 
 import (
 	"bufio"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -24,9 +25,9 @@ type childNode struct {
 	done  chan struct{} // closed when the process has ended
 }
 
-// startChildNode starts a node with the given flags and waits until it is ready. Its log is shown
-// only if it fails to start or to shut down.
-func startChildNode(flags ...string) (*childNode, error) {
+// startChildNode starts a node with the given flags and waits until it is ready or ctx is canceled.
+// Its log is shown only if it fails to start or to shut down.
+func startChildNode(ctx context.Context, flags ...string) (*childNode, error) {
 	self, err := os.Executable()
 	if err != nil {
 		return nil, err
@@ -51,7 +52,9 @@ func startChildNode(flags ...string) (*childNode, error) {
 		return nil, err
 	}
 
+	keep := context.AfterFunc(ctx, func() { _ = c.cmd.Process.Kill() }) // it may have ended
 	line, err := bufio.NewReader(stdout).ReadBytes('\n')
+	keep()
 	if err == nil {
 		err = json.Unmarshal(line, &c.ready)
 	}

@@ -25,11 +25,6 @@ const (
 	counterClients = 2 // concurrent clients of the counter
 )
 
-// makeCounter makes the counter's bucket linearizable, so that no increment is lost.
-func (d *demo) makeCounter(ctx context.Context) error {
-	return d.change(ctx, ring.Change{Do: ring.Bucket, Bucket: ring.Atomic, Rule: "linearizable"})
-}
-
 // countLoop increments the counter until ctx is canceled.
 func (d *demo) countLoop(ctx context.Context, nodes *rotation, pause time.Duration) error {
 	for ctx.Err() == nil {

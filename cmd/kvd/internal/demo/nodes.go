@@ -45,7 +45,7 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 
 	// Another process may take a free port before the node binds it.
 	for tries := 3; ; tries-- {
-		err := d.startNodesOnce()
+		err := d.startNodesOnce(ctx)
 		if err == nil {
 			break
 		}
@@ -69,8 +69,7 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 	}
 
 	// feedChange (watcher.go) turns on the change feed of the clients' bucket.
-	err = errors.Join(d.makeCounter(ctx), d.change(ctx, feedChange),
-		d.change(ctx, sloppyChange), d.learnOwners(ctx))
+	err = errors.Join(d.change(ctx, feedChange), d.change(ctx, sloppyChange), d.learnOwners(ctx))
 	if err != nil {
 		return err
 	}
@@ -92,7 +91,7 @@ func (d *demo) change(ctx context.Context, change ring.Change) error {
 }
 
 // startNodesOnce makes one attempt to start the initial nodes on newly chosen ports.
-func (d *demo) startNodesOnce() error {
+func (d *demo) startNodesOnce(ctx context.Context) error {
 	addrs, err := freePorts(demoNodes)
 	if err != nil {
 		return err
@@ -107,18 +106,25 @@ func (d *demo) startNodesOnce() error {
 		d.members = append(d.members, n.id+"="+addr)
 	}
 
+	// No node is ready until all are running, so the failure of one must end the others.
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	var starts sync.WaitGroup
 	for _, n := range d.nodes {
-		if err := d.startInitialNode(n); err != nil {
-			return fmt.Errorf("%s: %w", n.id, err)
-		}
+		starts.Go(func() {
+			if err := d.startInitialNode(ctx, n); err != nil {
+				fail(fmt.Errorf("%s: %w", n.id, err))
+			}
+		})
 	}
-	return nil
+	starts.Wait()
+	return context.Cause(ctx)
 }
 
 // startAll restarts the stopped nodes on their existing data directories.
-func (d *demo) startAll() error {
+func (d *demo) startAll(ctx context.Context) error {
 	for _, n := range d.nodes {
-		if err := d.startNode(n); err != nil {
+		if err := d.startNode(ctx, n); err != nil {
 			return fmt.Errorf("%s: %w", n.id, err)
 		}
 	}
@@ -126,8 +132,8 @@ func (d *demo) startAll() error {
 }
 
 // startNode starts a node. Without flags, the node takes its identity from its data directory.
-func (d *demo) startNode(n *demoNode, flags ...string) (err error) {
-	n.child, err = startChildNode(append(flags, "--data", n.data, "--listen", n.addr,
+func (d *demo) startNode(ctx context.Context, n *demoNode, flags ...string) (err error) {
+	n.child, err = startChildNode(ctx, append(flags, "--data", n.data, "--listen", n.addr,
 		"--tls", d.env.Client.TLS, "--known-nodes", filepath.Join(d.temp, "known_nodes"),
 		"--memtable", "16MiB", "--cache", "16MiB")...)
 	if err == nil {
@@ -137,8 +143,8 @@ func (d *demo) startNode(n *demoNode, flags ...string) (err error) {
 }
 
 // startInitialNode starts one of the initial nodes, whose data directory may be empty.
-func (d *demo) startInitialNode(n *demoNode) error {
-	return d.startNode(n, "--id", n.id, "--cluster", strings.Join(d.members, ","))
+func (d *demo) startInitialNode(ctx context.Context, n *demoNode) error {
+	return d.startNode(ctx, n, "--id", n.id, "--cluster", strings.Join(d.members, ","))
 }
 
 // kill ends a node with SIGKILL, if it runs.
@@ -290,7 +296,7 @@ func (d *demo) stopNodes(ctx context.Context) error {
 
 // keep runs the cluster until ctx is canceled, and restarts any node that the user kills.
 func (d *demo) keep(ctx context.Context) error {
-	if err := d.startAll(); err != nil {
+	if err := d.startAll(ctx); err != nil {
 		return err
 	}
 	if err := d.awaitConnected(ctx); err != nil {
@@ -364,7 +370,7 @@ func (d *demo) keepUp(ctx context.Context, n *demoNode) {
 		}
 
 		n.forget()
-		if err := d.startNode(n); err != nil {
+		if err := d.startNode(ctx, n); err != nil {
 			d.say("Cannot restart %s: %v", n.id, err)
 			return
 		}

@@ -38,7 +38,7 @@ func (d *demo) restartAndRepair(ctx context.Context) error {
 
 	start := time.Now()
 	for _, n := range []*demoNode{survivor, empty} {
-		if err := d.startInitialNode(n); err != nil {
+		if err := d.startInitialNode(ctx, n); err != nil {
 			return err
 		}
 	}

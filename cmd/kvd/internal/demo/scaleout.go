@@ -62,7 +62,8 @@ func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Durat
 
 	n := &demoNode{id: id, addr: addrs[0], data: filepath.Join(d.temp, id)}
 	d.nodes = append(d.nodes, n)
-	if err := d.startNode(n, append(flags, "--id", id, "--join", d.nodes[0].addr)...); err != nil {
+	flags = append(flags, "--id", id, "--join", d.nodes[0].addr)
+	if err := d.startNode(ctx, n, flags...); err != nil {
 		return 0, fmt.Errorf("%s: %w", id, err)
 	}
 

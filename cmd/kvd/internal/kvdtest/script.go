@@ -121,19 +121,34 @@ func scriptNode(ts *testscript.TestScript, neg bool, args []string) {
 
 // scriptMember is "member NAME [flags]": it starts a cluster member on $WORK/NAME, logging to
 // $WORK/NAME.log, and waits until it serves. It sets $NAME to its address and $NAME_http to its
-// HTTP URL.
+// HTTP URL. With a comma-separated list of names, it starts them together, each with its --id.
 func scriptMember(ts *testscript.TestScript, neg bool, args []string) {
-	dir := ts.Getenv("WORK") + "/" + args[0]
-	full := []string{"serve", "-o", "json", "--admin", "off", "--data", dir}
-	n, err := StartNode(append(full, args[1:]...), dir+".log")
-	ts.Check(err)
-	nodes.set(dir, n)
-	ts.Defer(func() {
-		_ = n.Cmd.Process.Kill()
-		_ = n.Cmd.Wait()
+	names := strings.Split(args[0], ",")
+	work := ts.Getenv("WORK")
+	started := make([]*Node, len(names))
+	err := testform.Together(len(names), func(i int) (err error) {
+		dir := work + "/" + names[i]
+		full := []string{"serve", "-o", "json", "--admin", "off", "--data", dir}
+		if len(names) > 1 {
+			full = append(full, "--id", names[i])
+		}
+		started[i], err = StartNode(append(full, args[1:]...), dir+".log")
+		return err
 	})
-	ts.Setenv(args[0], n.Ready.Listen)
-	ts.Setenv(args[0]+"_http", n.Ready.HTTP)
+
+	for i, n := range started {
+		if n == nil {
+			continue
+		}
+		nodes.set(work+"/"+names[i], n)
+		ts.Defer(func() {
+			_ = n.Cmd.Process.Kill()
+			_ = n.Cmd.Wait()
+		})
+		ts.Setenv(names[i], n.Ready.Listen)
+		ts.Setenv(names[i]+"_http", n.Ready.HTTP)
+	}
+	ts.Check(err)
 }
 
 // scriptEnded is "ended NAME": it waits for the member to exit, with code 0 unless negated.

@@ -152,8 +152,8 @@ func IdentityIssues(r *wire.Ring) (all []Issue) {
 
 	if len(refusing) > 0 {
 		all = append(all, Issue{Warning, string(r.Self), fmt.Sprintf("%s is rejected by %s",
-			r.Self, strings.Join(refusing, ", ")), "check that it is still a member, and that " +
-			"all nodes have the same --cluster list, --buckets and certificate authority"})
+			r.Self, strings.Join(refusing, ", ")), "check that it is still a member of the same " +
+			"cluster, and that all nodes have the same certificate authority"})
 	}
 	return all
 }

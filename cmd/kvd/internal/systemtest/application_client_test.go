@@ -28,13 +28,13 @@ func newApplicationCluster(t *testing.T) *chaosCluster {
 	for _, id := range []string{"n1", "n2", "n3"} {
 		members = append(members, id+"="+c.add(id).Addr) // without the proxy, which only costs time here
 	}
-	for i, n := range c.nodes {
+	for _, n := range c.nodes {
 		n.clusterFlags = []string{"--cluster", strings.Join(members, ","),
 			"--buckets", "atomic=linearizable,linearizable=linearizable,lww=lww",
 			"--http", testaddr.Free(), // endpoints must still reach the node after a restart
 			"--redis", "127.0.0.1:0", "--memcached", "127.0.0.1:0"}
-		c.start(i)
 	}
+	c.bootstrap()
 	for _, n := range c.nodes {
 		through := c.clientThrough(n)
 		c.retry(func() error {

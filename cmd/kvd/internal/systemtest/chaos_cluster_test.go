@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testform"
 	"kvd/cmd/kvprove/udpproxy"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
@@ -58,10 +59,10 @@ func (c *chaosCluster) startListed(n int, binary string) {
 		x := c.add(fmt.Sprintf("n%d", i+1))
 		list = append(list, x.ID+"="+x.proxy.Addr())
 	}
-	for i, x := range c.nodes {
+	for _, x := range c.nodes {
 		x.Binary, x.clusterFlags = binary, []string{"--cluster", strings.Join(list, ",")}
-		c.start(i)
 	}
+	c.bootstrap()
 }
 
 func emptyChaosCluster(t *testing.T, seed uint64) *chaosCluster {
@@ -101,6 +102,14 @@ func (c *chaosCluster) add(id string) *chaosNode {
 func (c *chaosCluster) start(i int) {
 	c.t.Helper()
 	if err := c.tryStart(i); err != nil && !c.nodes[i].leaving {
+		c.t.Fatal(err)
+	}
+}
+
+// bootstrap starts all nodes, which have a member list.
+func (c *chaosCluster) bootstrap() {
+	c.t.Helper()
+	if err := testform.Together(len(c.nodes), c.tryStart); err != nil {
 		c.t.Fatal(err)
 	}
 }

@@ -43,15 +43,15 @@ func newMirrorSites(t *testing.T, seed uint64, hasLink bool, buckets ...string) 
 			x := c.add(fmt.Sprint("n", i+1))
 			list = append(list, x.ID+"="+x.Addr)
 		}
-		for i, x := range c.nodes {
+		for _, x := range c.nodes {
 			x.clusterFlags = []string{"--cluster", strings.Join(list, ","), "--buckets", "atomic=linearizable",
 				"--redis", "127.0.0.1:0"}
 			if hasLink && c == s.source {
 				x.clusterFlags = append(x.clusterFlags, "--advertise-clients", x.proxy.Addr())
 				x.proxy.ClientDelay.Store(int64(siteLatency / 2))
 			}
-			c.start(i)
 		}
+		c.bootstrap()
 	}
 	s.admin(s.target, "user", "add", "root", "--admin", "--token-out", s.tokenFile("root"))
 	for _, bucket := range buckets {

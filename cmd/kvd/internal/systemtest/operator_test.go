@@ -75,13 +75,14 @@ func newOperator(t *testing.T, seed uint64) *operator {
 	if o.rng.IntN(2) == 0 {
 		o.list = strings.Join(list, ",")
 	}
-	for i, n := range o.nodes {
-		switch {
-		case o.list != "":
-			o.start(n, o.listFlags()...)
-		case i == 0:
-			o.start(n)
-		default:
+	if o.list != "" {
+		start := func(i int) error { return o.Start(o.nodes[i], o.listFlags()...) }
+		if err := testform.Together(len(o.nodes), start); err != nil {
+			t.Fatal(err)
+		}
+	} else {
+		o.start(o.nodes[0])
+		for _, n := range o.nodes[1:] {
 			o.start(n, "--join", o.nodes[0].Addr)
 		}
 	}

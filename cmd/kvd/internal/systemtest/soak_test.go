@@ -96,10 +96,10 @@ func newSoakCluster(t *testing.T, backupEvery time.Duration) *chaosCluster {
 	for _, id := range []string{"n1", "n2", "n3"} {
 		members = append(members, id+"="+c.add(id).proxy.Addr())
 	}
-	for i, n := range c.nodes {
+	for _, n := range c.nodes {
 		n.clusterFlags = append(fixedFrontEnds(), "--cluster", strings.Join(members, ","))
-		c.start(i)
 	}
+	c.bootstrap()
 	commands := []string{"health", "bucket cache cache --ttl 5m --size 1MB"}
 	for _, bucket := range watchedBuckets {
 		commands = append(commands, "bucket feed "+bucket+" --keep 2m")

@@ -63,9 +63,7 @@ func (p *putOp) keepObjects(w *replica.Work) {
 	p.written = true
 	p.object = encoded
 	p.seen = p.seen.After(o)
-	// Version 1.2 decodes only a clock. A new cluster may serve for long before its level rises,
-	// and ceases to be new when a member with that version connects.
-	if t := p.mode.env.Topology; !ring.HasNewFeatures(t.Level) && !t.IsNew() {
+	if !ring.HasNewFeatures(p.mode.env.Level()) { // version 1.2 decodes only a clock
 		p.seen = version.Context{Clock: o.Clock}
 	}
 	p.fetched = nil

@@ -235,12 +235,6 @@ func hasPrefix(s Store, prefix []byte) (bool, error) {
 	return it.Next(), it.Close()
 }
 
-// MayHaveObjects reports whether the store contains an object, or cannot be read.
-func MayHaveObjects(s Store) bool {
-	hasObjects, err := hasPrefix(s, []byte{DataPrefix})
-	return hasObjects || err != nil
-}
-
 // IsVisible reports whether the batch for which Store.Apply returned err is visible to reads. State
 // in memory must follow what is visible, even if ErrInDoubt says that it may not be durable.
 func IsVisible(err error) bool { return err == nil || errors.Is(err, lsm.ErrInDoubt) }

@@ -27,21 +27,6 @@ func writeWithOneOwner(s *sim.Cluster, isSloppy bool) (succeeds, isMarked bool) 
 	return err == nil, isMarked
 }
 
-func TestNewClusterCountsOnlyOwnersBeforeItsLevelRises(t *testing.T) {
-	s := stoppedCluster(t, 1, 5)
-	owners, others := s.Owners("k")
-	for _, n := range append(others, owners[1:]...) { // one member never starts
-		n.Start()
-	}
-	wantLevel(t, s, ring.BaseLevel)
-	if succeeds, _ := writeWithOneOwner(s, false); succeeds {
-		t.Error("a default write has counted a fallback replica")
-	}
-	if succeeds, _ := writeWithOneOwner(s, true); !succeeds {
-		t.Error("a sloppy write has failed")
-	}
-}
-
 func TestHeldClusterIsSloppyByDefault(t *testing.T) {
 	s := stoppedCluster(t, 1, 5)
 	s.Nodes[4].HoldsLevel = true

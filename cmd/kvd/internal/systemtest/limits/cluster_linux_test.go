@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/kvdtest"
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm/kv"
 	"kvd/netquic"
 	"kvd/replication/client"
@@ -76,9 +77,7 @@ func startCluster(t *testing.T, size int, l limits, flags ...string) *cluster {
 		flags = append([]string{"--cluster", strings.Join(members, ","), "--buckets",
 			"atomic=linearizable,lww=lww"}, flags...)
 	}
-	for _, n := range c.nodes {
-		must(t, c.start(n, flags...))
-	}
+	must(t, testform.Together(len(c.nodes), func(i int) error { return c.start(c.nodes[i], flags...) }))
 	must(t, kvdtest.Retry(hangTimeout, func() (err error) {
 		c.client, err = config.Dial(t.Context())
 		return err
