@@ -205,9 +205,7 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 	if len(peers) > 0 {
 		via, err = c.nodeClient(peers[rand.IntN(len(peers))].Addr)
 	} else { // it may be the only voter
-		via = client.NewClusterClient([]string{c.addr}, func(string) (client.Caller, error) {
-			return cluster.LocalCaller{Cluster: n.cluster}, nil
-		}, nil)
+		via = n.localClient(c.addr)
 	}
 
 	if err != nil {
@@ -219,4 +217,11 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 	defer cancel()
 	_, err = via.Members(ctx, &change, false) // false: apply the change instead of only planning it
 	return err
+}
+
+// localClient returns a client that sends every request to this member, without the network.
+func (n *servedNode) localClient(addr string) *client.ClusterClient {
+	return client.NewClusterClient([]string{addr}, func(string) (client.Caller, error) {
+		return cluster.LocalCaller{Cluster: n.cluster}, nil
+	}, nil)
 }
