@@ -289,10 +289,11 @@ func (c *memberStartup) awaitCluster(ctx context.Context, listed []ring.Member,
 		}
 
 		previous = empty
-		session.explain(reason)
+		session.waiting.explain(reason, discoveryAdvice)
 		if reason != nil && time.Since(warned) > joinReminder {
 			warned = time.Now()
-			c.log.Warn("waiting for the cluster", "reason", reason, "to_end_the_wait", waitAdvice)
+			c.log.Warn("waiting for the cluster", "reason", reason, "to_end_the_wait",
+				discoveryAdvice)
 		}
 
 		select {
@@ -303,14 +304,6 @@ func (c *memberStartup) awaitCluster(ctx context.Context, listed []ring.Member,
 		case <-time.After(pause):
 		}
 	}
-}
-
-// waitAdvice says what ends the wait of a node without data.
-const waitAdvice = "start a member of the existing cluster, or, for a new cluster, all nodes " +
-	"of --cluster and --join"
-
-func stoppedWaiting(ctx context.Context) error {
-	return fmt.Errorf("stopped while waiting for the cluster: %w", ctx.Err())
 }
 
 // confirmEmpty returns the nodes of a poll by ID if every address has confirmed that its node has

@@ -126,8 +126,12 @@ func TestLostMajorityOfVotersDoesNotRejoinByItself(t *testing.T) {
 		p.wipe(i + 1)
 	}
 
-	for _, pod := range []*testPod{p.start(1), p.start(2)} {
-		p.await("an attempt to join", func() bool { return pod.hasLogged("kvd node recover") })
+	observer := p.observer()
+	for i, pod := range []*testPod{p.start(1), p.start(2)} {
+		p.await("the advice to clients and in the log", func() bool {
+			_, err := observer.membersAt(t.Context(), p.addrs[i+1])
+			return strings.Contains(fmt.Sprint(err), "kvd node recover") && pod.hasLogged("kvd node recover")
+		})
 		select {
 		case <-pod.opened:
 			t.Errorf("the node has rejoined, or has failed with %v", pod.err)
@@ -147,4 +151,18 @@ func TestRebuiltClusterHasAnotherID(t *testing.T) {
 	if p.bootstrap()[0].server.Status().Cluster.Cluster == former {
 		t.Error("the new cluster passes for the former one")
 	}
+}
+
+func TestEmptyNodeJoinsWhenAMajorityReturns(t *testing.T) {
+	p := newListedSet(t)
+	pods := p.bootstrap()
+	put(t, pods[0].server, "key")
+	pods[1].stop()
+	pods[2].stop()
+	p.wipe(2)
+
+	pod := p.start(2)
+	p.await("an attempt to join", func() bool { return pod.hasLogged("kvd node recover") })
+	p.opened(p.start(1))
+	wantKey(t, p.opened(pod), "key")
 }

@@ -6,13 +6,11 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"math/rand/v2"
 	"net"
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 
 	"kvd/netquic"
 	"kvd/replication/client"
@@ -56,11 +54,10 @@ func decodeEmptyNode(response []byte) (n emptyNode, err error) {
 type emptySession struct {
 	callWatcher
 	self     emptyNode
-	response []byte                // to emptyQuery
-	refusal  atomic.Pointer[error] // of all other requests; see explain
-	isSecure bool                  // clients without credentials can connect
-	members  []string              // addresses of the members that have called
-	end      func() error          // closes the port
+	response []byte       // to emptyQuery
+	waiting  *waiting     // handles all other requests
+	members  []string     // addresses of the members that have called
+	end      func() error // closes the port
 }
 
 // startSession binds the node's port and serves emptyQuery on it. The session also records the
@@ -76,9 +73,9 @@ func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error)
 	}
 
 	session := &emptySession{callWatcher: callWatcher{make(chan string, 1)}, self: self,
-		isSecure: s.Secure,
+		waiting:  &waiting{s: s},
 		response: append([]byte{byte(wire.StatusOK)}, body...), end: func() error { return nil }}
-	session.explain(nil)
+	session.waiting.explain(nil, discoveryAdvice)
 	s.Listen = cmp.Or(s.Listen, s.Advertise)
 	if s.Listen == "" {
 		return session, nil // the node chooses its port when it joins, so no other node polls it
@@ -86,49 +83,23 @@ func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error)
 	if err := awaitHostName(ctx, s.Listen, c.log); err != nil {
 		return nil, err
 	}
-	if err := c.bind(ctx); err != nil {
+	if err := c.bind(ctx, s.Listen); err != nil {
 		return nil, err
 	}
 
-	// The session takes over the bound server, and closes it when it ends.
-	server := c.server
-	c.server = nil
-	if _, err := server.StartPeers(netquic.PeerOptions{}, session); err != nil {
-		closeTransport(server)
+	if _, err := c.server.StartPeers(netquic.PeerOptions{}, session); err != nil {
+		closeTransport(c.server)
 		return nil, err
 	}
-
-	ctx, cancel := context.WithCancel(ctx)
-	served := make(chan error, 1)
-	go func() { served <- server.Serve(ctx, session) }()
-	session.end = func() error {
-		cancel()
-		return <-served
-	}
+	session.end = c.serveBound(ctx, session)
 	return session, nil
 }
 
-func (s *emptySession) Call(_ context.Context, req, dst []byte) ([]byte, error) {
+func (s *emptySession) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if bytes.Equal(req, emptyQuery) {
 		return append(dst, s.response...), nil
 	}
-	return wire.AppendError(dst, *s.refusal.Load()), nil
-}
-
-// waitingError refuses a client of a node that is no member yet. The client tries another node.
-type waitingError string
-
-func (e waitingError) Error() string { return string(e) }
-func (e waitingError) Unwrap() error { return wire.ErrDraining }
-
-// explain sets the reason for the wait that clients are told, which may be nil. A secure node names
-// the addresses of others only in its log.
-func (s *emptySession) explain(reason error) {
-	text := fmt.Sprintf("%s has no data and waits for its cluster", s.self.ID)
-	if reason != nil && !s.isSecure {
-		text += ": " + reason.Error()
-	}
-	s.refusal.Store(new(error(waitingError(text + "; " + waitAdvice))))
+	return s.waiting.Call(ctx, req, dst)
 }
 
 // callers returns the addresses of the members that have called during the session. They are kept,
