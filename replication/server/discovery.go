@@ -24,7 +24,8 @@ import (
 //
 //   - Config.Cluster is "the list": the IDs and addresses of the initial members of a new cluster.
 //     Its first entry is "the first node".
-//   - Config.Join may have seeds, which are further addresses at which running members may be found.
+//   - Config.Join may have seeds, which are further addresses at which running members may be
+// found.
 //
 // A node without data polls all addresses in both settings, and joins the cluster of any member
 // that responds. Only the first node may bootstrap a new cluster, and only on evidence: every

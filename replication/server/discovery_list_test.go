@@ -42,7 +42,8 @@ func TestListedClusterBeginsAtTheLevelThatAllAllow(t *testing.T) {
 			p := newListedSet(t)
 			p.held = held
 			p.template.Hooks.Opened = func(_ context.Context, c Components) error {
-				if r := c.Cluster.Ring(); r.Level != ring.AllowedLevel(held >= 0) || r.Buckets != "atomic=linearizable" {
+				r := c.Cluster.Ring()
+				if r.Level != ring.AllowedLevel(held >= 0) || r.Buckets != "atomic=linearizable" {
 					t.Errorf("%s begins at level %d with the rules %q", r.Self, r.Level, r.Buckets)
 				}
 				return nil

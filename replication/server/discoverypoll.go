@@ -36,7 +36,7 @@ type emptyNode struct {
 	ClientAddr string      `json:"client_addr,omitempty"`
 	Zone       string      `json:"zone,omitempty"`
 	Weight     int         `json:"weight,omitempty"`
-	Level      uint64      `json:"level,omitempty"` // the feature level that it allows; 0 for version 1.2
+	Level      uint64      `json:"level,omitempty"` // allowed feature level; 0 from version 1.2
 }
 
 func decodeEmptyNode(response []byte) (n emptyNode, err error) {
