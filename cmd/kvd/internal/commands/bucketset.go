@@ -2,6 +2,7 @@ package commands
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -118,6 +119,10 @@ func (b *bucketChange) apply(ctx context.Context, c cli.Client) (m wire.ClusterM
 
 	for i := 0; i < len(changes) && err == nil; i++ {
 		m, err = c.Members(ctx, &changes[i], false) // false: apply it, not only plan it
+	}
+	if errors.Is(wire.Cause(err), wire.ErrUnknownOption) {
+		err = cli.Usagef("a member runs version 1.2, in which every quorum is sloppy and which " +
+			"lacks this setting; upgrade all members, and then repeat the command")
 	}
 	return m, err
 }
