@@ -42,16 +42,10 @@ func TestOnlyABlindValueHidesABlindValue(t *testing.T) {
 	wantValues(t, concurrently(earlierBlind, tombstone, expired), 1, "earlier")
 }
 
-// The context of a write, unlike that of a read, does not cover the hidden value.
-func TestHiddenValueDoesNotReturnWhenItsSuccessorGoes(t *testing.T) {
+// A hidden value may belong to a write that has yet to repeat itself with a later timestamp.
+func TestWriteReplacesNoHiddenValueThatItsContextOmits(t *testing.T) {
 	o := concurrently(earlierBlind, laterBlind)
-	seen := Clock{laterBlind.Dot}
 	tombstone := Sibling{Dot: Dot{1, 2}, Stamp: 9, Tombstone: true}
-	wantValues(t, o.Update(seen, tombstone, KeepSiblings), 0, "")
-	wantValues(t, o.Without(Context{Clock: o.Clock, Unread: []Dot{earlierBlind.Dot}}), 0, "")
-	changed, _ := o.ChangeExpiry(ExpiryChange{Seen: seen, Expires: 100, Dot: Dot{1, 2}, Stamp: 9})
-	wantValues(t, changed, 100, "")
-
-	// The writer of the hidden value has not read the other.
-	wantValues(t, o.Update(Clock{earlierBlind.Dot}, tombstone, KeepSiblings), 0, "later")
+	wantValues(t, o.Update(Clock{laterBlind.Dot}, tombstone, KeepSiblings), 0, "earlier")
+	wantValues(t, o.Update(o.Clock, tombstone, KeepSiblings), 0, "")
 }

@@ -88,11 +88,10 @@ func (o Object) ChangeExpiry(c ExpiryChange) (next Object, ok bool) {
 	o.Clock = o.Clock.With(c.Dot)
 	o.Siblings = slices.Clone(o.Siblings)
 	isChanged, hasExpired := false, false
-	lastSeen := o.lastBlind(func(s Sibling) bool { return c.Seen.Covers(s.Dot) })
 	for i := range o.Siblings {
 		switch s := &o.Siblings[i]; {
-		case s.Tombstone || (!c.Seen.Covers(s.Dot) && !s.isHiddenBy(lastSeen)):
-			// It is not a value that was read, nor one that would appear when that expires.
+		case s.Tombstone || !c.Seen.Covers(s.Dot):
+			// It is not a value that was read.
 		case s.expired(c.Now):
 			hasExpired = true
 		default:

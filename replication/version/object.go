@@ -174,9 +174,8 @@ func (o Object) Update(seen Clock, s Sibling, p Policy) Object {
 func (ar *Arena) Update(o Object, seen Clock, s Sibling, p Policy) Object {
 	next := Object{Clock: ar.clockWith(ar.mergeClocks(o.Clock, seen), s.Dot)}
 	next.Siblings = ar.newSiblings(len(o.Siblings) + 1)
-	lastSeen := o.lastBlind(func(x Sibling) bool { return seen.Covers(x.Dot) })
 	for _, old := range o.Siblings {
-		if !seen.Covers(old.Dot) && !old.isHiddenBy(lastSeen) {
+		if !seen.Covers(old.Dot) {
 			next.Siblings = append(next.Siblings, old)
 		}
 	}
@@ -217,7 +216,7 @@ func (o Object) Values() []Sibling { return o.ValuesAt(0) }
 // milliseconds.
 func (o Object) ValuesAt(now int64) []Sibling {
 	var live []Sibling
-	last := o.lastBlind(func(s Sibling) bool { return !s.expired(now) })
+	last := o.lastBlind(now)
 	for _, s := range o.Siblings {
 		if !s.Tombstone && !s.expired(now) && !s.isHiddenBy(last) {
 			live = append(live, s)

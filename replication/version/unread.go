@@ -50,9 +50,8 @@ func (o Object) Without(c Context) Object {
 	}
 	seen = slices.DeleteFunc(seen, func(d Dot) bool { return d.Seq == 0 })
 
-	lastSeen := o.lastBlind(func(s Sibling) bool { return c.Covers(s.Dot) })
-	isReplaced := func(s Sibling) bool { return c.Covers(s.Dot) || s.isHiddenBy(lastSeen) }
-	return Object{o.Clock.Merge(seen), slices.DeleteFunc(slices.Clone(o.Siblings), isReplaced)}
+	isCovered := func(s Sibling) bool { return c.Covers(s.Dot) }
+	return Object{o.Clock.Merge(seen), slices.DeleteFunc(slices.Clone(o.Siblings), isCovered)}
 }
 
 // Markers returns the markers that a write with the timestamp now must add to o, which is a result
@@ -72,17 +71,16 @@ func (c Context) Markers(o Object, now Stamp) (markers Clock) {
 	return markers
 }
 
-// After returns the context of a write that had the context c and has produced o. The write is the
-// sibling with the highest timestamp. The context covers the tombstones of other clients too: they
-// hide no value, and would otherwise pile up. The exception is one that follows an unread value of
-// the same actor, because a coordinator that lacks that value could not replace it. A purged value
-// is unread like any other, because another replica may have extended its expiry; see mergeCopies.
-func (c Context) After(o Object) Context {
+// After returns the context of the write own, which had the context c and has produced o. The
+// context covers the tombstones of other clients too: they hide no value, and would otherwise pile
+// up. The exception is one that follows an unread value of the same actor, because a coordinator
+// that lacks that value could not replace it. A purged value is unread like any other, because
+// another replica may have extended its expiry; see mergeCopies.
+func (c Context) After(o Object, own Dot) Context {
 	next := Context{Clock: o.Clock}
-	own := o.MaxStamp()
 	for _, s := range o.Siblings {
 		isEarlier := func(d Dot) bool { return d.Actor == s.Dot.Actor && d.Seq < s.Dot.Seq }
-		if s.Stamp != own && (!s.Tombstone || slices.ContainsFunc(next.Unread, isEarlier)) {
+		if s.Dot != own && (!s.Tombstone || slices.ContainsFunc(next.Unread, isEarlier)) {
 			next.Unread = append(next.Unread, s.Dot)
 		}
 	}

@@ -52,7 +52,7 @@ func TestChainedContextsCoverExactlyWhatTheClientHasSeen(t *testing.T) {
 			}
 			base := replicas[at].Without(context)
 			replicas[at] = base.Update(context.Markers(base, stamp), s, KeepSiblings)
-			next := context.After(replicas[at])
+			next := context.After(replicas[at], s.Dot)
 			c.context = next.AppendTo(nil, stamp, 1, nil)
 			next.Clock = next.Clock.Writes() // markers are not encoded
 			if decoded, _, err := ParseContext(c.context, 1, nil); err != nil || !reflect.DeepEqual(decoded, next) {
@@ -119,7 +119,7 @@ func FuzzContextWithUnreadSiblings(f *testing.F) {
 		if unverified != stamp {
 			t.Errorf("%x has the timestamp %d, not %d", b, stamp, unverified)
 		}
-		c.After(Object{}.Without(c)).AppendTo(nil, stamp, 1, nil)
+		c.After(Object{}.Without(c), Dot{}).AppendTo(nil, stamp, 1, nil)
 		if len(c.Clock.Writes()) == len(c.Clock) && !bytes.Equal(c.AppendTo(nil, stamp, 1, nil), b) {
 			t.Errorf("%x is accepted, and encoded otherwise", b)
 		}
@@ -132,7 +132,7 @@ func TestContextOfAWriteCoversNoPurgedValue(t *testing.T) {
 	extended, _ := theirs.ChangeExpiry(ExpiryChange{Seen: theirs.Clock, Now: 5, Dot: Dot{1, 2}, Stamp: 2})
 	written := theirs.Emptied(20).Update(nil, Sibling{Dot: Dot{2, 1}, Stamp: 3, Value: []byte("mine")}, KeepSiblings)
 
-	left := Merge(written, extended, KeepSiblings).Without(Context{}.After(written)).Values()
+	left := Merge(written, extended, KeepSiblings).Without(Context{}.After(written, Dot{2, 1})).Values()
 	if len(left) != 1 || string(left[0].Value) != "theirs" {
 		t.Errorf("the next write leaves %+v", left)
 	}

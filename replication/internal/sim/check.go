@@ -166,6 +166,12 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 		}
 	}
 
+	for _, s := range one.Result.Object.Siblings {
+		if s.Dot == x.dot { // in a second round, it need not be the latest
+			x.stamp = s.Stamp
+		}
+	}
+
 	if x.dot.Seq == 0 {
 		k.sim.Failf("S4: %s issued a dot that the clock of %s already covered", n.ID, key)
 	}
@@ -184,18 +190,8 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 		seen.Clock = old.Clock.Merge(seen.Clock)
 	}
 
-	// With a blind value, it supersedes the older blind ones that were stored beside it.
-	stored := version.Merge(old, one.Object, version.KeepSiblings).Siblings
-	isHidden := func(d version.Dot) bool {
-		at := slices.IndexFunc(stored, func(s version.Sibling) bool { return s.Dot == d })
-		hides := func(s version.Sibling) bool {
-			return s.IsBlind && seen.Covers(s.Dot) && version.CompareSiblings(stored[at], s) < 0
-		}
-		return at >= 0 && stored[at].IsBlind && slices.ContainsFunc(stored, hides)
-	}
-
 	for _, before := range k.writes[key] {
-		if seen.Covers(before.dot) || isHidden(before.dot) {
+		if seen.Covers(before.dot) {
 			x.supersedes = append(x.supersedes, before)
 		}
 	}
@@ -212,11 +208,13 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 
 // recordSecondRound records the second round of a write without a causal context, in which it
 // supersedes, under the same dot, values that its coordinator lacked (see package overwrite). Those
-// must be older, or two writes could supersede each other.
+// must be older, or two writes could supersede each other, unless it has yielded to a third.
 func (k *Checker) recordSecondRound(w *replica.Work) *issuedWrite {
 	x := k.byDot[fmt.Sprint(string(w.Key), overwrite.Value(w.Object).Dot)]
+	clock := w.Object.Clock.Merge(w.Seen)
 	for _, y := range k.writes[x.key] {
-		if y.older(x) && w.Object.Clock.Covers(y.dot) && !slices.Contains(x.supersedes, y) {
+		if (y.older(x) || (w.Result.Yielded && y != x)) && clock.Covers(y.dot) &&
+			!slices.Contains(x.supersedes, y) {
 			x.supersedes = append(x.supersedes, y)
 		}
 	}

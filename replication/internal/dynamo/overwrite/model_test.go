@@ -41,8 +41,8 @@ type write struct {
 	newest                version.Stamp // in the context
 	first                 version.Object
 	round                 int
-	// hasMetRepair means that a replica had discarded it for a later timestamp before its own message arrived.
-	hasMetRepair bool
+	// wasOvertaken means that a replica had seen it replaced or discarded before its own message arrived.
+	wasOvertaken bool
 }
 
 func (w *world) majority() int { return len(w.stored)/2 + 1 }
@@ -93,9 +93,7 @@ func (w *world) replicate(x *write, o version.Object) {
 			var f Finding
 			if x.isBlind && round == 1 {
 				f = w.compare(o, w.stored[n], w.policy)
-				if w.policy == version.LastWriterWins && isReplaced(Value(o).Dot, w.stored[n]) {
-					x.hasMetRepair = true
-				}
+				x.wasOvertaken = x.wasOvertaken || isReplaced(Value(o).Dot, w.stored[n])
 			}
 			w.merge(n, o)
 			w.send(func() {
@@ -114,7 +112,11 @@ func (w *world) endRound(x *write, f Finding) {
 	case f.IsEmpty():
 		x.returned = w.now
 		w.checkReplaced(x)
-	case f.NeedsNewDot() && w.stored[x.node].MaxStamp() < stamp:
+	case f.NeedsNewDot() && MustYield(x.first, w.stored[x.node], stamp):
+		w.checkNotOvertaking(x, f.Earlier)
+		w.stored[x.node] = Yield(w.stored[x.node], seen, w.policy)
+		w.replicate(x, w.stored[x.node])
+	case f.NeedsNewDot():
 		w.checkNotOvertaking(x, seen)
 		w.checkNotOutranking(x, f, stamp)
 		w.replicate(x, w.update(x, seen, stamp))
@@ -122,9 +124,6 @@ func (w *world) endRound(x *write, f Finding) {
 		o := Extend(x.first, f)
 		w.checkNotOvertaking(x, o.Clock)
 		w.merge(x.node, o)
-		if f.NeedsNewDot() { // it yields to a newer value
-			o = w.stored[x.node]
-		}
 		w.replicate(x, o)
 	}
 }
@@ -146,16 +145,19 @@ func (w *world) checkNotOutranking(x *write, f Finding, stamp version.Stamp) {
 	}
 }
 
-// checkReplaced checks all quorum reads after the acknowledgment of a write that had no concurrent one. Unfinished
-// writes count as concurrent.
+// checkReplaced checks all quorum reads after the acknowledgment of a write. None returns a value that was
+// acknowledged before the write began. If no write was concurrent, each returns only this one. Unfinished writes count
+// as concurrent.
 func (w *world) checkReplaced(x *write) {
 	isConcurrent := func(y *write) bool { return y != x && (y.returned == 0 || y.returned > x.began) }
-	if !x.isBlind || x.hasMetRepair || slices.ContainsFunc(w.writes, isConcurrent) {
+	isAlone := !slices.ContainsFunc(w.writes, isConcurrent)
+	if !x.isBlind || (x.wasOvertaken && (!isAlone || w.policy == version.LastWriterWins)) {
 		return
 	}
+	isEarlier := func(s version.Sibling) bool { return w.writes[s.Value[0]] != x && !isConcurrent(w.writes[s.Value[0]]) }
 	for nodes := range uint(1) << len(w.stored) {
 		if o := w.read(nodes); bits.OnesCount(nodes) >= w.majority() &&
-			(len(o.Siblings) != 1 || w.writes[o.Siblings[0].Value[0]] != x) {
+			(slices.ContainsFunc(o.Siblings, isEarlier) || (isAlone && len(o.Siblings) != 1)) {
 			w.found[survived] = true
 		}
 	}

@@ -113,6 +113,19 @@ func Repeat(write version.Object, f Finding) (version.Clock, version.Stamp) {
 	return write.Clock.Merge(f.Earlier).Merge(f.All), max(write.MaxStamp(), f.Newest) + 1
 }
 
+// MustYield reports whether a write must not be repeated with the timestamp stamp after all, because
+// a newer write has replaced it on its coordinator. The client of that write may have read it, and
+// a new dot would bring it back.
+func MustYield(write, stored version.Object, stamp version.Stamp) bool {
+	return stored.MaxStamp() >= stamp && isReplaced(Value(write).Dot, stored)
+}
+
+// Yield returns the object of a second round for which MustYield is true. The write takes effect
+// before the newer one, and so still replaces what it has found: the causal context seen of Repeat.
+func Yield(stored version.Object, seen version.Clock, p version.Policy) version.Object {
+	return version.Merge(stored, version.Object{Clock: seen}, p)
+}
+
 // isReplaced reports whether o has seen the value with the dot d, and no longer has it.
 func isReplaced(d version.Dot, o version.Object) bool {
 	return o.Clock.Covers(d) &&

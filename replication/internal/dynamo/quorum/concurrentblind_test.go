@@ -88,3 +88,50 @@ func TestOvertakenKeyDoesNotCostTheRestOfABatch(t *testing.T) {
 		s.WantValue(t, n, "{t}b", "newer")
 	}
 }
+
+// Between the two rounds of a put, its coordinator stores a later value whose writer has read nothing. The put then
+// kept its timestamp, and was hidden by the value from before it.
+func TestPutBesideANewerSiblingStillReplacesTheOldValue(t *testing.T) {
+	s := sim.QuietCluster(t, 3, env.Switches{})
+	key := []byte("k")
+	empty := mustCall(t, s, s.Nodes[0], &wire.Op{Kind: wire.KindRead, Key: key}).Context
+	n := lagBehind(t, s, "k")
+	n.Clock = -time.Second
+	s.Net.Faults.Delay = 10 * time.Millisecond
+	s.Net.After(5*time.Millisecond, func() {
+		n.Clock = 0
+		sendChecked(t, s, n, &wire.Op{Kind: wire.KindWrite, Key: key, Value: []byte("sibling"), HasContext: true,
+			Context: empty})
+	})
+
+	written := mustCall(t, s, n, &wire.Op{Kind: wire.KindWrite, Key: key, Value: []byte("new")})
+	want := func(values string) {
+		t.Helper()
+		if v, err := s.Get(n, "k", ring.All); err != nil || fmt.Sprintf("%s", v.Values) != values {
+			t.Errorf("the values are %q, want %s; %v", v.Values, values, err)
+		}
+	}
+	want("[sibling new]")
+	mustCall(t, s, n, &wire.Op{Kind: wire.KindWrite, Key: key, Value: []byte("next"), HasContext: true,
+		Context: written.Context})
+	want("[next sibling]")
+}
+
+func TestFailedPutFromAWrongClockHidesNoLaterOne(t *testing.T) {
+	s := sim.QuietCluster(t, 3, env.Switches{})
+	ahead := s.Nodes[2]
+	ahead.Clock = 10 * time.Minute
+	s.RunFor(5 * time.Second)
+	s.Net.Faults.Delay = 20 * time.Millisecond
+	s.Send(ahead, &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("failed")}, sim.Timeout, func([]byte) {})
+	s.RunFor(8 * time.Millisecond)
+	separate(s, s.Nodes[0], ahead)
+	separate(s, s.Nodes[1], ahead)
+	s.RunFor(time.Minute)
+	mustCall(t, s, s.Nodes[0], &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("acknowledged")})
+	s.Heal()
+	s.RunFor(time.Minute)
+	if v, err := s.Get(ahead, "k", ring.All); err != nil || fmt.Sprintf("%s", v.Values) != "[failed acknowledged]" {
+		t.Errorf("%q, %v", v.Values, err)
+	}
+}

@@ -194,24 +194,20 @@ func (r *secondRound) fill(w *replica.Work) {
 		// Newest is the latest timestamp that the write replaces, and the write gets a later one.
 		// Together with the ceiling below, that is exactly stamp.
 		x.Newest = stamp - 1
-		// A value that has arrived here meanwhile may have seen the first round, and must then not
-		// be replaced. The ceiling detects it; that key then keeps its dot.
+		// The keys of an atomic batch all get the highest of these timestamps, so that the same
+		// batch wins for each.
 		replica.SetCeiling(x, stamp)
 	}
 }
 
-// sentObject returns, for the i-th key of the local write w, the object whose latest value is the
-// write, and the encoded object to send to the replicas. Both are normally the result of the write.
-// A second round that keeps the dot is a merge, and sends its input instead: the merged local
-// object may contain part of a batch that is not durable yet, and must not leave this node; see
-// batch.go.
-func sentObject(w *replica.Work, i int) (version.Object, []byte) {
+// sentObject returns the object to send to the replicas for the i-th key of the local write w, its
+// encoding, and the dot of the write. That is normally the result of the write. A second round that
+// keeps the dot is a merge, and sends its input instead: the merged local object may contain part
+// of a batch that is not durable yet, and must not leave this node; see batch.go.
+func sentObject(w *replica.Work, i int) (version.Object, []byte, version.Dot) {
 	x := w.KeyAt(i)
-	switch {
-	case w.Kind == replica.WorkMerge:
-		return x.Object, x.Object.AppendTo(nil)
-	case x.Result.Yielded: // the client has not read the newer value of the result
-		return x.Object, x.Result.Encoded
+	if w.Kind == replica.WorkMerge {
+		return x.Object, x.Object.AppendTo(nil), overwrite.Value(x.Object).Dot
 	}
-	return x.Result.Object, x.Result.Encoded
+	return x.Result.Object, x.Result.Encoded, x.Result.Dot
 }

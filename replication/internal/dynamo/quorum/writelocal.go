@@ -1,6 +1,8 @@
 package quorum
 
 import (
+	"time"
+
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
@@ -59,10 +61,10 @@ func (p *putOp) startLocalWrite(e *env.Env, isReplica bool, expires uint64) {
 // targets, and drops the values of the request. If the clock of an object has markers that are no
 // longer needed, it also starts their removal; see retire.go.
 func (p *putOp) keepObjects(w *replica.Work) {
-	o, encoded := sentObject(w, 0)
+	o, encoded, dot := sentObject(w, 0)
 	p.written = true
 	p.object = encoded
-	p.seen = p.seen.After(o)
+	p.seen = p.seen.After(o, dot)
 	if !ring.HasNewFeatures(p.mode.env.Level()) { // version 1.2 decodes only a clock
 		p.seen = version.Context{Clock: o.Clock}
 	}
@@ -74,7 +76,7 @@ func (p *putOp) keepObjects(w *replica.Work) {
 	p.op.Others = nil
 
 	for i := range p.others {
-		o, p.others[i].object = sentObject(w, 1+i)
+		o, p.others[i].object, _ = sentObject(w, 1+i)
 		p.mode.retireMarkers(p.others[i].Key, o)
 		p.others[i].Value = nil
 	}
@@ -83,7 +85,11 @@ func (p *putOp) keepObjects(w *replica.Work) {
 // mayBeHidden reports whether a concurrent write may hide this one; see version.Sibling.IsBlind.
 // Only a majority of the owners can show that no earlier write has a later timestamp. A write that
 // may succeed without one, as on each side of a split network, therefore stays a visible sibling.
+// So does one from a wrong clock: if its outcome is unknown, it could hide much later writes.
 func (p *putOp) mayBeHidden(e *env.Env) bool {
-	return !p.op.HasContext && ring.HasNewFeatures(e.Level()) && !p.op.Sloppy &&
-		p.need > len(e.Place.Owners(p.part))/2
+	if p.op.HasContext || !ring.HasNewFeatures(e.Level()) {
+		return false
+	}
+	offset := time.Duration(e.Now.WallMillis-e.Clocks.ExpiryTime()) * time.Millisecond
+	return !p.op.Sloppy && p.need > len(e.Place.Owners(p.part))/2 && offset.Abs() < env.ClockJump
 }

@@ -38,15 +38,13 @@ func checkCeilings(w *Work, changes []change) (highest version.Stamp, err error)
 	return highest, nil
 }
 
-// yield completes a second round for a key that has meanwhile received a newer value. Its writer
-// may have read the value of the first round, which a new dot would bring back. The write therefore
-// keeps its dot, and takes effect before the newer value. The result includes that value, so the
-// replicas that acknowledge it no longer return the values that the write has found.
-func (c *change) yield(w *Work) error {
+// yield completes a second round for a key that must not get the value again; see overwrite.Yield.
+func (c *change) yield(seen version.Clock, w *Work) error {
 	if c.stub != nil {
 		return errNeedsValues
 	}
-	return c.setResult(version.Merge(c.old, w.Object, c.policy), w)
+	w.Result.Dot = overwrite.Value(w.Object).Dot
+	return c.setResult(overwrite.Yield(c.old, seen, c.policy), w)
 }
 
 // limitTimestamp returns the timestamp of a write. The first argument is the reading of the node's

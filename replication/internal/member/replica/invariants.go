@@ -71,7 +71,8 @@ func (wr *writer) assertNewDots(p *partition, dots []version.Dot) {
 func (c *change) assertUpdated(w, x *Work, s *version.Sibling, newest, ceiling version.Stamp) {
 	invariants.Assert(c.next.Clock.Covers(s.Dot), "the clock of an object covers its latest write")
 	invariants.Assert(ceiling == 0 || s.Stamp <= ceiling, "no timestamp exceeds its ceiling")
-	if newest <= math.MaxInt64 { // a forged timestamp may have no successor
+	// A forged timestamp may have no successor.
+	if newest <= math.MaxInt64 && !w.IsSecondRound {
 		invariants.Assert(s.Stamp > c.old.MaxStamp(),
 			"a write has a later timestamp than the values that it finds")
 	}

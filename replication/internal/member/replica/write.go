@@ -96,15 +96,6 @@ func (wr *writer) update(w *Work) error {
 			ceiling = x.ceiling
 		}
 
-		x.Result.Yielded = w.IsSecondRound && c.old.MaxStamp() >= ceiling
-		if x.Result.Yielded {
-			if err := c.yield(x); err != nil {
-				return err
-			}
-			size += len(x.Key) + len(c.object) + MaxEntryOverhead
-			continue
-		}
-
 		// A blind write replaces every stored value, as if its client had read them.
 		seen := x.Seen
 		if w.Blind {
@@ -120,6 +111,15 @@ func (wr *writer) update(w *Work) error {
 			seen = slices.DeleteFunc(slices.Clone(seen), isDotOfRecord)
 		}
 
+		x.Result.Yielded = w.IsSecondRound && overwrite.MustYield(x.Object, c.old, ceiling)
+		if x.Result.Yielded {
+			if err := c.yield(seen, x); err != nil {
+				return err
+			}
+			size += len(x.Key) + len(c.object) + MaxEntryOverhead
+			continue
+		}
+
 		s := version.Sibling{
 			Dot:       wr.nextDot(p, c.old.Clock, p.seq+1+uint64(i)),
 			Stamp:     limitTimestamp(timestamp, ceiling, newest, w.WallMillis),
@@ -130,6 +130,7 @@ func (wr *writer) update(w *Work) error {
 				!cas.IsCommitKey(c.key),
 		}
 
+		x.Result.Dot = s.Dot
 		if w.ChangesExpiryAt != 0 {
 			err = c.changeExpiry(s.Dot, s.Stamp, w)
 		} else {
