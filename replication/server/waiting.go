@@ -2,7 +2,9 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 
 	"kvd/netquic"
@@ -19,6 +21,14 @@ const (
 		"node recover; to build a new cluster instead, stop the old members and restart this node"
 )
 
+const waitingText = " is waiting for its cluster" // wire value
+
+// IsWaiting reports whether err is the refusal of a node that has yet to bootstrap or join its
+// cluster.
+func IsWaiting(err error) bool {
+	return errors.Is(err, wire.ErrDraining) && strings.Contains(err.Error(), waitingText)
+}
+
 // waitingError is such a refusal. It makes the client try another node.
 type waitingError string
 
@@ -34,7 +44,7 @@ type waiting struct {
 // explain sets the reason for the wait, which may be nil. Clients without credentials can connect
 // to a secure node, which therefore names the addresses of others only in its log.
 func (w *waiting) explain(reason error, advice string) {
-	text := w.s.ID + " is waiting for its cluster"
+	text := w.s.ID + waitingText
 	if reason != nil && !w.s.Secure {
 		text += ": " + reason.Error()
 	}

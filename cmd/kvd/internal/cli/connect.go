@@ -7,6 +7,7 @@ import (
 
 	"kvd/netquic"
 	"kvd/replication/client"
+	"kvd/replication/server"
 )
 
 const (
@@ -74,9 +75,33 @@ func (n *Connection) Client() *client.Client {
 	return client.NewClient(n.Conn, netquic.ErrInDoubt)
 }
 
-// Connect returns the first node in --addr that responds. It also tries the next address when one
-// fails or has not responded within dialHedge, which bounds the cost of a dead address.
+// Connect returns the first node in --addr that responds. It allows nodes that wait for their
+// cluster the time of an ordinary bootstrap, and then returns their explanation.
 func (env *Env) Connect(ctx context.Context) (*Connection, error) {
+	const bootstrapTime, pause = 5 * time.Second, 100 * time.Millisecond
+	var refusal error
+	for end := time.Now(); refusal == nil || time.Now().Before(end); {
+		n, err := env.connectFirst(ctx)
+		// A node closes its port for a moment when its wait ends, so other errors are retried too.
+		switch {
+		case server.IsWaiting(err):
+			if refusal == nil {
+				end = time.Now().Add(bootstrapTime)
+			}
+			refusal = err
+		case err == nil || refusal == nil:
+			return n, err
+		}
+		if !Sleep(ctx, pause) {
+			break
+		}
+	}
+	return nil, refusal
+}
+
+// connectFirst is one attempt of Connect. It also tries the next address when one fails or has not
+// responded within dialHedge, which bounds the cost of a dead address.
+func (env *Env) connectFirst(ctx context.Context) (*Connection, error) {
 	if err := env.checkClient(); err != nil {
 		return nil, err
 	}

@@ -22,9 +22,7 @@ func TestMirrorStopsAtRebuiltSource(t *testing.T) {
 	for i := range s.source.nodes {
 		s.source.wipe(i)
 	}
-	for i := range s.source.nodes {
-		s.source.start(i)
-	}
+	s.source.bootstrap()
 	s.admin(s.source, "bucket", "feed", "app")
 	s.admin(s.source, "watch", "app/", "--until-current")
 	s.run("app").wantExit(t, 2, "add --accept-source ")
