@@ -128,7 +128,8 @@ func FuzzContextWithUnreadSiblings(f *testing.F) {
 
 // The coordinator has missed the extension of another client's value, and has purged that value.
 func TestContextOfAWriteCoversNoPurgedValue(t *testing.T) {
-	theirs := Object{}.Update(nil, Sibling{Dot: Dot{1, 1}, Stamp: 1, Value: []byte("theirs"), Expires: 10}, KeepSiblings)
+	value := Sibling{Dot: Dot{1, 1}, Stamp: 1, Value: []byte("theirs"), Expires: 10}
+	theirs := Object{}.Update(nil, value, KeepSiblings)
 	extended, _ := theirs.ChangeExpiry(ExpiryChange{Seen: theirs.Clock, Now: 5, Dot: Dot{1, 2}, Stamp: 2})
 	written := theirs.Emptied(20).Update(nil, Sibling{Dot: Dot{2, 1}, Stamp: 3, Value: []byte("mine")}, KeepSiblings)
 

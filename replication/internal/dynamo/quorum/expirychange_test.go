@@ -151,7 +151,8 @@ func TestSloppyExpiryChangeFindsAValueOnFallbackReplicas(t *testing.T) {
 
 	// The read through a fallback replica has not yet repaired the owner.
 	clock := storedAt(others[0]).Clock
-	context := version.EncodeContext(clock, storedAt(others[0]).MaxStamp(), owners[0].Core.Env.Config.Cluster, []byte("k"))
+	cluster := owners[0].Core.Env.Config.Cluster
+	context := version.EncodeContext(clock, storedAt(others[0]).MaxStamp(), cluster, []byte("k"))
 	if len(clock) == 0 || len(storedAt(owners[0]).Clock) > 0 {
 		t.Fatal("the value is not only on the fallback replicas")
 	}

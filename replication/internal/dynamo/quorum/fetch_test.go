@@ -207,7 +207,8 @@ func TestRepeatedPutTellsItsOwnDeleteFromALaterOne(t *testing.T) {
 		}
 		newCall := func() *sender.Call { return new(sender.New(sender.Limits{Deadline: time.Hour}, 1)) }
 		remove := func(n *sim.Node) {
-			if err := complete(newCall(), &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Tombstone: true}, n); err != nil {
+			op := &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Tombstone: true}
+			if err := complete(newCall(), op, n); err != nil {
 				t.Fatal(err)
 			}
 		}
