@@ -154,7 +154,10 @@ func (w *world) checkReplaced(x *write) {
 	if !x.isBlind || (x.wasOvertaken && (!isAlone || w.policy == version.LastWriterWins)) {
 		return
 	}
-	isEarlier := func(s version.Sibling) bool { return w.writes[s.Value[0]] != x && !isConcurrent(w.writes[s.Value[0]]) }
+	isEarlier := func(s version.Sibling) bool {
+		y := w.writes[s.Value[0]]
+		return y != x && !isConcurrent(y)
+	}
 	for nodes := range uint(1) << len(w.stored) {
 		if o := w.read(nodes); bits.OnesCount(nodes) >= w.majority() &&
 			(slices.ContainsFunc(o.Siblings, isEarlier) || (isAlone && len(o.Siblings) != 1)) {

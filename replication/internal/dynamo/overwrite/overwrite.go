@@ -113,9 +113,9 @@ func Repeat(write version.Object, f Finding) (version.Clock, version.Stamp) {
 	return write.Clock.Merge(f.Earlier).Merge(f.All), max(write.MaxStamp(), f.Newest) + 1
 }
 
-// MustYield reports whether a write must not be repeated with the timestamp stamp after all, because
-// a newer write has replaced it on its coordinator. The client of that write may have read it, and
-// a new dot would bring it back.
+// MustYield reports whether a write must not be repeated with the timestamp stamp after all,
+// because a newer write has replaced it on its coordinator. The client of that write may have read
+// it, and a new dot would bring it back.
 func MustYield(write, stored version.Object, stamp version.Stamp) bool {
 	return stored.MaxStamp() >= stamp && isReplaced(Value(write).Dot, stored)
 }

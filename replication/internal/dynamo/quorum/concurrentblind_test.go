@@ -123,7 +123,8 @@ func TestFailedPutFromAWrongClockHidesNoLaterOne(t *testing.T) {
 	ahead.Clock = 10 * time.Minute
 	s.RunFor(5 * time.Second)
 	s.Net.Faults.Delay = 20 * time.Millisecond
-	s.Send(ahead, &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("failed")}, sim.Timeout, func([]byte) {})
+	failed := &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("failed")}
+	s.Send(ahead, failed, sim.Timeout, func([]byte) {})
 	s.RunFor(8 * time.Millisecond)
 	separate(s, s.Nodes[0], ahead)
 	separate(s, s.Nodes[1], ahead)
