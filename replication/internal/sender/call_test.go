@@ -170,7 +170,7 @@ func TestCallOutlastsItsAbandonedAttempt(t *testing.T) {
 
 // A node of version 1.2 would reject the time as malformed.
 func TestRepeatCarriesTheTimeOfTheFirstAttempt(t *testing.T) {
-	for hasNewFeatures, want := range map[bool][]uint64{true: {0, 5008<<16 - 1, 5008<<16 - 1}, false: {0, 0, 0}} {
+	for hasNewFeatures, want := range map[bool][]uint64{true: {0, 5006 << 16, 5006 << 16}, false: {0, 0, 0}} {
 		op, now := wire.Op{Kind: wire.KindWrite, Key: []byte("k")}, 7*time.Millisecond
 		c := New(Limits{Deadline: time.Minute}, 1)
 		to := Target{TakesAttempts: true, HasNewFeatures: hasNewFeatures, Peer: new(Peer)}

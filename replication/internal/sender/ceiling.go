@@ -40,6 +40,7 @@ type Write struct {
 	isShared       bool          // the last attempt was part of a multi-key request
 	sent, margin   time.Duration // of the last attempt
 	firstSent      time.Duration // of the first attempt that may have been applied
+	firstClock     *Clock        // of the node that got that attempt
 	deleted        uint64        // the timestamp that Deletes had for the key at firstSent
 }
 
@@ -51,6 +52,7 @@ func (w *Write) Prepare(op *wire.Op, sharedBytes int, clock *Clock, now time.Dur
 	w.sent = now
 	if !w.isInDoubt() {
 		w.firstSent = now
+		w.firstClock = clock
 	}
 	w.margin = baseMargin<<w.doublings + time.Duration(size)*marginPerByte
 	w.ceiling = max(clock.at(now), w.floor, w.needed) + uint64(w.margin.Milliseconds())
@@ -59,13 +61,14 @@ func (w *Write) Prepare(op *wire.Op, sharedBytes int, clock *Clock, now time.Dur
 }
 
 // FirstSent returns wire.Op.FirstSent for the next attempt, which goes to a node with the given
-// clock. It is computed anew each time, because a refusal may have corrected the estimate.
+// clock. It is computed anew each time, because a refusal may have corrected the estimate. A delete
+// can follow the first attempt within a millisecond, so the result errs on the early side.
 func (w *Write) FirstSent(clock *Clock) uint64 {
 	if !w.isInDoubt() {
 		return 0
 	}
-	millis := min(clock.at(w.firstSent), w.floor)
-	return max((millis+1)<<16-1, w.deleted) // the first is the last timestamp of that millisecond
+	millis := min(w.firstClock.before(w.firstSent), clock.before(w.firstSent), w.floor)
+	return max(millis<<16, w.deleted, 1)
 }
 
 // ValueBytes returns the size of the values that op writes.
@@ -171,17 +174,24 @@ func decodeRefusal(response []byte) (Refusal, bool) {
 // lost to a concurrent update only makes the estimate less precise.
 type Clock struct {
 	offset atomic.Int64 // from the sender's monotonic clock, in milliseconds; 0 if unknown
+	least  atomic.Int64 // likewise, but for the request that has had the least delay
 }
 
 // Assume sets the estimate to a guess if there is none.
 func (c *Clock) Assume(wallMillis int64, now time.Duration) {
 	if c.offset.Load() == 0 {
 		c.offset.Store(wallMillis - now.Milliseconds())
+		c.least.Store(wallMillis - now.Milliseconds())
 	}
 }
 
 func (c *Clock) at(now time.Duration) uint64 {
 	return uint64(max(now.Milliseconds()+c.offset.Load(), 0))
+}
+
+// before is like at, but for a request that meets no queue. It allows for rounding.
+func (c *Clock) before(now time.Duration) uint64 {
+	return uint64(max(now.Milliseconds()+c.least.Load()-1, 0))
 }
 
 // observe takes a reading from between sent and now. The estimate falls at once and rises slowly,
@@ -199,5 +209,8 @@ func (c *Clock) observe(wallMillis uint64, sent, now time.Duration, isShared boo
 	next = min(max(next, lowest), highest)
 	if next != old {
 		c.offset.Store(next)
+	}
+	if least := c.least.Load(); least < lowest || least > highest {
+		c.least.Store(min(max(least, lowest), highest))
 	}
 }

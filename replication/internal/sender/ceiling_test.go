@@ -78,3 +78,20 @@ func FuzzHandle(f *testing.F) {
 		}
 	})
 }
+
+// After slow responses, the estimate lay beyond the arrival of the first attempt. A delete that followed it at once
+// passed for an earlier one, and the repeat brought the value back.
+func TestPromptDeleteCountsAsLaterThanTheFirstAttempt(t *testing.T) {
+	const behind = 300 // the clock of the first node, in milliseconds
+	var first, second Clock
+	first.observe(epoch-behind, 0, time.Millisecond, false)
+	first.observe(epoch-behind+50, 10*time.Millisecond, 51*time.Millisecond, false)
+	second.Assume(epoch, 0)
+
+	var w Write
+	w.Prepare(&wire.Op{}, 0, &first, time.Second)
+	w.Abandon()
+	if got, arrival := w.FirstSent(&second)>>16, uint64(epoch-behind+1000); got >= arrival || got < arrival-2 {
+		t.Errorf("the repeat names %d, and the first attempt arrived at %d", got, arrival)
+	}
+}
