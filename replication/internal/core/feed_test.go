@@ -285,9 +285,9 @@ func TestWatcherIsResetByRevertedCluster(t *testing.T) {
 	testform.Slow(t)
 	s, w := watchedCluster(t, "b")
 	w.ExpectsReverts = true
-	var images []simdisk.Pairs
+	var images []simdisk.Image
 	for _, n := range s.Nodes {
-		images = append(images, slices.Clone(n.Disk.Durable))
+		images = append(images, n.Snapshot())
 	}
 	if _, err := s.Put(s.Nodes[0], "b/new", "v", ring.All, true); err != nil {
 		t.Fatal(err)
@@ -296,9 +296,7 @@ func TestWatcherIsResetByRevertedCluster(t *testing.T) {
 	w.IsAsleep = true
 	s.RunFor(5 * time.Second)
 	for i, n := range s.Nodes {
-		n.Crash()
-		n.Disk.Durable = images[i]
-		n.Disk.Live = slices.Clone(images[i])
+		n.Revert(images[i])
 	}
 	for _, n := range s.Nodes {
 		n.Start()
