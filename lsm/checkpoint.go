@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"syscall"
+	"time"
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/instance"
@@ -218,7 +219,7 @@ func (c *checkpointFiles) addOrigin(dir string) error {
 		return err
 	}
 	c.created = append(c.created, filepath.Join(c.dir, instance.OriginName))
-	return instance.MarkCopy(c.to, c.dir, origin)
+	return instance.MarkCopy(c.to, c.dir, origin, instance.Copy{Taken: time.Now()})
 }
 
 // addMemtable writes the entries of m up to last to an SSTable. It returns nil if there are none.

@@ -3,9 +3,12 @@ package lsm
 import (
 	"fmt"
 	"path/filepath"
+	"time"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/instance"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/opened"
 )
 
 // ApplicationID identifies the application whose records a database holds, so that a program can
@@ -84,4 +87,28 @@ func (h Hooks) DiskNumber() (uint64, error) {
 		return 0, fmt.Errorf("%w: cannot assign a disk number", ErrReadOnly)
 	}
 	return datadir.AssignDiskNumber(db.dirSync, db.databaseID)
+}
+
+// HasDiskNumber reports whether [Hooks.DiskNumber] has assigned a number to this directory.
+func (h Hooks) HasDiskNumber() (bool, error) {
+	number, _, err := datadir.ReadDiskNumber(h.db.opts.FS, h.db.dir, h.db.databaseID)
+	return number != 0, err
+}
+
+// Origin describes the checkpoint or the backup from which a directory was made.
+type Origin struct {
+	IsCopy bool      // the directory is known to be such a copy
+	Taken  time.Time // when the checkpoint or the backup was taken; zero if that is unknown
+	Parts  int       // the number of nodes in the backup; 0 for a checkpoint
+}
+
+// Origin returns the origin of the directory. It is zero for a database that is read-only, or is
+// not on the operating system's file system.
+func (h Hooks) Origin() (Origin, error) {
+	d := opened.Find(h.db)
+	if d == nil || d.ReadOnly {
+		return Origin{}, nil
+	}
+	c, isCopy, err := instance.CopyOf(d.Dir)
+	return Origin{IsCopy: isCopy, Taken: c.Taken, Parts: c.Parts}, err
 }

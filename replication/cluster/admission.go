@@ -113,6 +113,9 @@ func (a *admission) AdmitPeer(name, addr, rival string, claim []byte) (rejection
 	}
 
 	rejection = admit(own, onRecordedDisk, m, from)
+	if rejection == "" && from.claim != nil && from.claim.cluster == own.cluster {
+		rejection = a.admitBackup(m.ID, from.claim.backup)
+	}
 	if rejection == "" {
 		return ""
 	}
@@ -127,6 +130,27 @@ func (a *admission) AdmitPeer(name, addr, rival string, claim []byte) (rejection
 		a.PeerDuplicated(name, []string{rival, addr})
 	}
 	return rejection
+}
+
+// admitBackup records the backup from which a member was restored, and returns rejectBackup if that
+// conflicts with another.
+func (a *admission) admitBackup(id ring.NodeID, b env.Backup) (rejection string) {
+	a.core.Mutex.Lock()
+	defer a.core.Mutex.Unlock()
+	e := a.core.Env
+	if id == a.self {
+		return ""
+	}
+	e.NoteBackup(id, b)
+	if e.AdmitsBackup(id) {
+		return ""
+	}
+
+	problem, remedy := e.MixedBackups(nil)
+	if _, isFirst := a.rejections.repeat("", problem); isFirst {
+		a.log.Error(problem, "remedy", remedy)
+	}
+	return rejectBackup
 }
 
 // PeerRefused notifies the node that it rejected a peer's certificate or, if byPeer is set, that

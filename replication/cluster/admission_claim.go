@@ -26,17 +26,23 @@ import (
 //
 //	flags u8 (1: fresh, 2: restored) | cluster u64 | disk u64 | generation u64 | version u64
 //
+// With the flag 4, it continues with the backup from which the node was restored:
+//
+//	moment u64 | parts u8
+//
 // Numbers are little endian. Unknown flags and trailing bytes are ignored.
 type peerClaim struct {
 	cluster, disk       uint64
 	generation, version uint64 // of the sender's topology
 	fresh               bool   // the disk started empty, and the topology may not record it yet
 	restored            bool   // the sender knows that its data was copied from another disk
+	backup              env.Backup
 }
 
 const (
 	claimFresh    = 1 << 0
 	claimRestored = 1 << 1
+	claimBackup   = 1 << 2
 )
 
 func (p peerClaim) encode() []byte {
@@ -50,6 +56,10 @@ func (p peerClaim) encode() []byte {
 	for _, n := range []uint64{p.cluster, p.disk, p.generation, p.version} {
 		b = binary.LittleEndian.AppendUint64(b, n)
 	}
+	if p.backup != (env.Backup{}) {
+		b[0] |= claimBackup
+		b = append(binary.LittleEndian.AppendUint64(b, uint64(p.backup.Moment)), p.backup.Parts)
+	}
 	return b
 }
 
@@ -59,6 +69,9 @@ func decodeClaim(b []byte) *peerClaim {
 	flags := d.Byte()
 	p := &peerClaim{cluster: d.Fixed64(), disk: d.Fixed64(), generation: d.Fixed64(),
 		version: d.Fixed64(), fresh: flags&claimFresh != 0, restored: flags&claimRestored != 0}
+	if flags&claimBackup != 0 {
+		p.backup = env.Backup{Moment: int64(d.Fixed64()), Parts: d.Byte()}
+	}
 	if d.Reason != "" {
 		return nil
 	}
@@ -74,6 +87,8 @@ const (
 	rejectForked = "recovered from other disks"
 	// rejectDuplicate: another process is connected under the caller's name.
 	rejectDuplicate = "duplicate node ID"
+	// rejectBackup: the caller was restored from another backup; see env.Backup. It keeps running.
+	rejectBackup = "restored from another backup"
 )
 
 // caller is a node that is about to send on a new connection, which either side may have dialed.
@@ -128,5 +143,6 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 func ownClaim(e *env.Env) peerClaim {
 	restored := e.IsRestored()
 	return peerClaim{cluster: e.Config.Cluster, disk: e.Config.Disk, generation: e.Generation(),
-		version: e.Known.Version, fresh: e.StartedEmpty && !restored, restored: restored}
+		version: e.Known.Version, fresh: e.StartedEmpty && !restored, restored: restored,
+		backup: e.BackupOf(e.Self)}
 }

@@ -16,9 +16,15 @@ import (
 // requests would succeed and others fail. It therefore rejects all client requests.
 
 // rejectedError rejects a client request. It wraps ErrDraining, so that clients try another node.
-type rejectedError struct{ by []ring.NodeID }
+type rejectedError struct {
+	by    []ring.NodeID
+	cause string // "" if it is unknown
+}
 
 func (e *rejectedError) Error() string {
+	if e.cause != "" {
+		return fmt.Sprintf("this node is rejected by %s: %s", env.JoinIDs(e.by), e.cause)
+	}
 	return fmt.Sprintf("this node is rejected by %s. Possible causes: it was declared dead or "+
 		"removed (join again with an empty data directory); it belongs to another cluster; its "+
 		"certificate does not match the cluster's; or it is a copy of a running node",
@@ -77,9 +83,13 @@ func (a *admission) updateRejection() {
 	}
 
 	switch {
-	case is && (was == nil || len(was.by) != a.core.Env.Standings[env.Rejecting]):
-		a.rejected.Store(&rejectedError{a.core.Env.RejectedBy()})
-	case !is && was != nil:
+	case is:
+		e := &rejectedError{by: a.core.Env.RejectedBy()}
+		if problem, remedy := a.core.Env.MixedBackups(nil); problem != "" {
+			e.cause = problem + "; " + remedy
+		}
+		a.rejected.Store(e)
+	case was != nil:
 		a.rejected.Store(nil)
 	}
 }

@@ -82,6 +82,11 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 		return nil, err
 	}
 
+	origin, err := loadDiskOrigin(db, lastIncarnation)
+	if err != nil {
+		return nil, err
+	}
+
 	disk, err := db.Hooks().DiskNumber()
 	if err != nil {
 		return nil, err
@@ -89,7 +94,8 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 
 	// Each start is a new incarnation, which keeps the IDs of this node's writes unique; see
 	// incarnation.go in package replica.
-	start, err := replica.BeginIncarnation(store, lastIncarnation, db.ID(), time.Now().UnixMilli())
+	start, err := replica.BeginIncarnation(store, lastIncarnation, db.ID(),
+		origin.incarnationMillis(lastIncarnation))
 	if err != nil {
 		return nil, err
 	}
@@ -106,6 +112,7 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 		return nil, err
 	}
 
+	r.SkipRounds(disk, origin.isFirstStart, origin.roundAfter)
 	r.RestoreTrees(&start)
 	r.RestoreActors(&start, disk)
 	if lastIncarnation > 0 && len(start.Trees) == 0 {
@@ -124,6 +131,7 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 		core.Options{Copied: copied, Off: o.off, Modes: o.modes, IsConcurrent: true,
 			Guard: o.Node.Guard})
 	c.core.Env.UseMemory(o.Node.Memory)
+	c.core.Env.NoteBackup(o.Self, origin.backup())
 
 	c.connect(db)
 	return c, nil

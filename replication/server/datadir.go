@@ -14,6 +14,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/cluster"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/standalone"
 	"kvd/replication/node"
 )
 
@@ -99,6 +100,7 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 		o.Tier.Stub = replica.ObjectStub
 	}
 
+	isCopy := isUnopenedCopy(s.Dir)
 	err = RetryInUse(ctx, func() (err error) {
 		db, err = lsm.Open(s.Dir, o)
 		return err
@@ -109,6 +111,9 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	if err := s.claimDatabase(db); err != nil {
 		return nil, errors.Join(err, db.Close())
 	}
+	if isCopy {
+		standalone.SkipVersionsOfCopy(db)
+	}
 
 	if wasMember && !s.inCluster() && o.Tier.Store != nil { // the tier options were a member's
 		if err := db.Close(); err != nil {
@@ -117,6 +122,14 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 		return s.openDatabase(ctx)
 	}
 	return db, nil
+}
+
+// isUnopenedCopy reports whether dir has a database but no lock file, which every open leaves
+// behind. Nothing else identifies a checkpoint of version 1.2, or the clone of a volume.
+func isUnopenedCopy(dir string) bool {
+	_, current := os.Stat(filepath.Join(dir, "CURRENT"))
+	_, lock := os.Stat(filepath.Join(dir, "LOCK"))
+	return current == nil && errors.Is(lock, fs.ErrNotExist)
 }
 
 // claimDatabase decides whether the node is standalone, and if so records that in the database.

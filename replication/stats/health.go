@@ -37,6 +37,10 @@ type NodeHealth struct {
 	VotersChanging bool `json:"voters_changing,omitempty"`
 	// DiskIsCopy is set when the node runs on a restored or copied disk that its peers reject.
 	DiskIsCopy bool `json:"disk_is_copy,omitempty"`
+	// MixedBackups names the members that were restored from different backups, if there are any,
+	// and BackupRemedy says how to correct that.
+	MixedBackups string `json:"mixed_backups,omitempty"`
+	BackupRemedy string `json:"backup_remedy,omitempty"`
 
 	// ClockSkewSeconds is how far the clock is ahead of its peers' (negative: behind), if it is
 	// known to disagree with the majority; otherwise 0.

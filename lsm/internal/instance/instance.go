@@ -14,6 +14,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"kvd/lsm/internal/datadir"
@@ -23,8 +24,17 @@ import (
 // OriginName is the file that marks a directory as a checkpoint or a restored backup.
 const OriginName = "ORIGIN"
 
-// originFormat is the contents of that file: the fields of an Instance, with Unix seconds.
-const originFormat = "kvd-origin %q %d %q\n"
+// That file has two lines, with the fields of an Instance and of a Copy. Times are Unix seconds.
+const (
+	originFormat = "kvd-origin %q %d %q\n"
+	copyFormat   = "taken %d parts %d\n"
+)
+
+// Copy describes the checkpoint or the backup from which a directory was made.
+type Copy struct {
+	Taken time.Time // when it was taken; for a backup, its timestamp
+	Parts int       // the number of nodes in the backup; 0 for a checkpoint
+}
 
 // Instance identifies a data directory. The zero value is an unknown one.
 type Instance struct {
@@ -70,14 +80,35 @@ func identifyLock(dir string) (id string, created time.Time, err error) {
 }
 
 // MarkCopy records that dir is a copy of origin, which may be unknown. It does not sync dir.
-func MarkCopy(fsys vfs.FS, dir string, origin Instance) error {
+func MarkCopy(fsys vfs.FS, dir string, origin Instance, c Copy) error {
 	f, err := fsys.Create(filepath.Join(dir, OriginName))
 	if err != nil {
 		return err
 	}
 	text := fmt.Appendf(nil, originFormat, origin.ID, origin.Since.Unix(), origin.Dir)
+	text = fmt.Appendf(text, copyFormat, c.Taken.Unix(), c.Parts)
 	_, err = f.WriteAt(text, 0)
 	return errors.Join(err, f.Sync(), f.Close())
+}
+
+// CopyOf returns what dir was made from. isCopy is false if it has no file [OriginName], and c is
+// zero if that file is damaged.
+func CopyOf(dir string) (c Copy, isCopy bool, err error) {
+	text, err := os.ReadFile(filepath.Join(dir, OriginName))
+	if errors.Is(err, fs.ErrNotExist) {
+		return c, false, nil
+	}
+	return parseCopy(string(text)), err == nil, err
+}
+
+func parseCopy(text string) (c Copy) {
+	_, line, _ := strings.Cut(text, "\n") // the first line has only quoted strings
+	var taken int64
+	if _, err := fmt.Sscanf(line, copyFormat, &taken, &c.Parts); err != nil || c.Parts < 0 {
+		return Copy{}
+	}
+	c.Taken = time.Unix(taken, 0)
+	return c
 }
 
 func readOrigin(dir string) (origin Instance, isCopy bool, err error) {

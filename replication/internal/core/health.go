@@ -58,6 +58,7 @@ func (c *Core) Health() stats.NodeHealth {
 		LowDiskSpace:   c.Env.Replica.DiskState().LacksSpace(),
 		Tombstones:     c.Repair.TombstoneGC.Report(),
 		BuildingTrees:  c.Repair.AntiEntropy.IsBuilding()}
+	h.MixedBackups, h.BackupRemedy = c.Env.MixedBackups(nil)
 
 	for _, m := range c.Env.Place.Members {
 		// isFresh says that the peer was catching up at its last report. The report that it has

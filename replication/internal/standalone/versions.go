@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -64,17 +65,22 @@ type versionState struct {
 }
 
 // load resumes at the end of the last recorded round, so that the next version begins a new one.
-func (vs *versionState) load(db *lsm.DB) {
+func (vs *versionState) load(db *lsm.DB, isKnownCopy bool) {
 	b, err := db.Get(replica.RoundKey)
 	if errors.Is(err, lsm.ErrNotFound) {
 		b = []byte{0}
 		err = nil
 	}
 	d := fields.Decoder{Rest: b}
-	vs.last = cas.EndOf(d.Uvarint())
+	round := d.Uvarint()
 	if d.Reason != "" || len(d.Rest) > 0 {
 		err = cmp.Or(err, fmt.Errorf("cannot decode the record of the latest key versions: %x", b))
 	}
+	if err == nil {
+		round, err = roundOfCopy(db, round, isKnownCopy)
+	}
+
+	vs.last = cas.EndOf(round)
 	vs.err = err
 	for _, v := range []*atomic.Uint64{&vs.begun, &vs.applied, &vs.durable} {
 		v.Store(uint64(vs.last))
@@ -102,9 +108,45 @@ func RaiseVersions(db *lsm.DB) error {
 	}
 
 	// Lost or deleted keys may have had later versions. Each start uses one round, so skip many.
-	const skippedRounds = 1 << 16
 	return errors.Join(it.Close(), s.recoverRules(withoutRule),
-		db.Put(replica.RoundKey, binary.AppendUvarint(nil, last.Round()+skippedRounds), lsm.Sync))
+		storeRound(db, last.Round()+cas.MarginRounds))
+}
+
+// storeRound durably records the last round, even on a full disk.
+func storeRound(db *lsm.DB, round uint64) error {
+	var b lsm.Batch
+	b.Put(replica.RoundKey, binary.AppendUvarint(nil, round))
+	b.AllowWhenFull()
+	return db.Apply(&b, lsm.Sync)
+}
+
+// SkipVersionsOfCopy is for a database that the caller knows to be a copy, although it may not
+// record that, such as a checkpoint of version 1.2. It must precede Open.
+func SkipVersionsOfCopy(db *lsm.DB) {
+	if hasObjects(db) {
+		new(versionState).load(db, true) // Open meets any error again
+	}
+}
+
+// roundOfCopy returns the last round that the database must treat as used, given the recorded one.
+// The two differ when a checkpoint or a restored backup is first opened for writing. Such a copy
+// has no disk number, so assigning one records that the rounds have been skipped.
+func roundOfCopy(db *lsm.DB, round uint64, isKnownCopy bool) (uint64, error) {
+	origin, err := db.Hooks().Origin()
+	if err != nil || !(origin.IsCopy || isKnownCopy) {
+		return round, err
+	}
+	if hasSkipped, err := db.Hooks().HasDiskNumber(); hasSkipped || err != nil {
+		return round, err
+	}
+
+	// A node must start even if it cannot write. Its first change then records the round, and the
+	// next start skips again.
+	round = cas.RoundAfterRestore(round, origin.Taken, time.Now(), rand.Uint64())
+	if storeRound(db, round) == nil {
+		_, _ = db.Hooks().DiskNumber()
+	}
+	return round, nil
 }
 
 // skipVersions makes all later versions exceed the given one, without a sync. The promotion of a

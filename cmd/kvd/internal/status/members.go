@@ -14,7 +14,10 @@ import (
 func (v *Cluster) restoredIssues() []Issue {
 	var restored []ring.NodeID
 	for _, m := range v.Ring.Members {
-		if h := v.Health(m.ID); h != nil && h.DiskIsCopy {
+		switch h := v.Health(m.ID); {
+		case h != nil && h.MixedBackups != "":
+			return []Issue{{Critical, "", h.MixedBackups, h.BackupRemedy}}
+		case h != nil && h.DiskIsCopy:
 			restored = append(restored, m.ID)
 		}
 	}

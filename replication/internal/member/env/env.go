@@ -55,6 +55,7 @@ type Env struct {
 	StartedEmpty bool
 	HeardVersion uint64 // latest topology version that this node has had to ask a peer for
 
+	backups      map[ring.NodeID]Backup // see backups.go
 	resignations map[ring.Partition]resignation
 
 	Ops    map[uint64]Operation // in progress, by ID

@@ -132,6 +132,20 @@ func (r *Replica) SetDisk(disk uint64) {
 	}
 }
 
+// SkipRounds raises each promise that was made on another disk to the round that after returns for
+// it; see cas.RoundAfterRestore. A partition without a promise counts only if isCopy is set. The
+// recovery of the acceptor makes the round durable, together with the new disk ID, and passes it to
+// the other owners. SkipRounds must precede SetDisk.
+func (r *Replica) SkipRounds(disk uint64, isCopy bool, after func(round uint64) uint64) {
+	for part := range r.objects.parts {
+		if s := &r.acceptor.parts[part]; s.disk != disk && (s.disk != 0 || isCopy) {
+			s.promise.Promised = after(s.promise.Promised)
+			s.promise.Leader = 0
+			s.set(s.promise)
+		}
+	}
+}
+
 // putPromise adds the record of a partition's promise to b.
 func (a *acceptor) putPromise(b *lsm.Batch, part ring.Partition, p *cas.AcceptorState) {
 	a.parts[part].isStoredWhole = p.Whole

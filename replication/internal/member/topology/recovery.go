@@ -274,7 +274,10 @@ func (o *recoverOp) refusal(e *env.Env, late []ring.NodeID) error {
 	members := env.Pick(o.change.Lost, func(id ring.NodeID) bool { return !e.IsLost(id) })
 	available := len(o.responders(e))
 	all := len(e.Place.Members)
+	mixed, remedy := e.MixedBackups(o.change.Lost)
 	switch {
+	case mixed != "": // such members reject each other, and so appear to be silent
+		return refusef("%s; %s", mixed, remedy)
 	case len(living) > 0:
 		return refusef("a node that responds cannot be declared dead; stop %s first",
 			env.JoinIDs(living))
