@@ -112,3 +112,20 @@ func (h Hooks) Origin() (Origin, error) {
 	c, isCopy, err := instance.CopyOf(d.Dir)
 	return Origin{IsCopy: isCopy, Taken: c.Taken, Parts: c.Parts}, err
 }
+
+// RenewDiskNumber durably replaces the disk number, for a database that was reverted to a snapshot.
+func (h Hooks) RenewDiskNumber() error {
+	db := h.db
+	if err := db.beginCall(); err != nil {
+		return err
+	}
+	defer db.endCall()
+	if db.opts.ReadOnly {
+		return fmt.Errorf("%w: cannot assign a disk number", ErrReadOnly)
+	}
+
+	db.installing.Lock()
+	defer db.installing.Unlock()
+	_, err := datadir.AssignDiskNumber(db.dirSync, db.databaseID)
+	return err
+}

@@ -86,11 +86,13 @@ func (s *streaks) repeat(name, event string) (lasted time.Duration, isFirst bool
 	return now.Sub(x.first), isFirst
 }
 
-// PeerClaim returns what this node states about itself when it connects to a peer.
-func (a *admission) PeerClaim() []byte {
+// PeerClaim returns what this node states when it connects to the named peer.
+func (a *admission) PeerClaim(name string) []byte {
 	a.core.Mutex.Lock()
 	defer a.core.Mutex.Unlock()
-	return ownClaim(a.core.Env).encode()
+	claim := ownClaim(a.core.Env)
+	claim.sightings = a.core.Topology.Histories.SightingsOf(ring.NodeID(name))
+	return claim.encode()
 }
 
 // AdmitPeer returns "" if the node that connects from addr may act as the member with this name,
@@ -115,6 +117,9 @@ func (a *admission) AdmitPeer(name, addr, rival string, claim []byte) (rejection
 	rejection = admit(own, onRecordedDisk, m, from)
 	if rejection == "" && from.claim != nil && from.claim.cluster == own.cluster {
 		rejection = a.admitBackup(m.ID, from.claim.backup)
+	}
+	if rejection == "" {
+		rejection = a.checkHistory(m, from)
 	}
 	if rejection == "" {
 		return ""
@@ -151,6 +156,34 @@ func (a *admission) admitBackup(id ring.NodeID, b env.Backup) (rejection string)
 		a.log.Error(problem, "remedy", remedy)
 	}
 	return rejectBackup
+}
+
+// checkHistory isolates this node if member m has seen its disk in a later state. It returns "" or
+// a reason for rejecting m.
+//
+// A clone of m that has run with a clone of this node has seen such a state too, and must not make
+// this node discard its data. Only a node at the address of m is therefore believed. Any other is
+// rejected, because it may be right; this node then dials that address.
+func (a *admission) checkHistory(m ring.Member, from caller) (rejection string) {
+	a.core.Mutex.Lock()
+	histories := &a.core.Topology.Histories
+	isNews := from.claim != nil && from.claim.cluster == a.core.Env.Config.Cluster &&
+		!a.core.Env.IsReverted() && histories.ShowsRevert(from.claim.sightings)
+	isBelieved := from.addr == m.Addr
+	if isNews && isBelieved {
+		histories.Isolate()
+	}
+	a.core.Mutex.Unlock()
+
+	switch {
+	case !isNews:
+		return ""
+	case !isBelieved:
+		return rejectOtherHistory
+	}
+	a.log.Warn("the disk of this node was reverted to an older image; the node discards the data "+
+		"that other members have, and catches up as a new disk", "seen_later_by", m.ID)
+	return ""
 }
 
 // PeerRefused notifies the node that it rejected a peer's certificate or, if byPeer is set, that
@@ -203,8 +236,8 @@ func (a *admission) PeerRejected(name, rejection string) {
 	}
 	// rejectForked means that this node comes from a later forced recovery than the peer, so the
 	// peer may be the obsolete one. This node therefore does not count the rejection against
-	// itself, and treats the peer as down.
-	if rejection == rejectForked {
+	// itself, and treats the peer as down. The same holds for a peer that may have been reverted.
+	if rejection == rejectForked || rejection == rejectOtherHistory {
 		return
 	}
 

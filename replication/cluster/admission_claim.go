@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 
 	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -30,6 +31,10 @@ import (
 //
 //	moment u64 | parts u8
 //
+// With the flag 16, the sender's sightings of the receiver follow; see topology.Histories:
+//
+//	n u8 | n × (disk u64 | position u64)
+//
 // Numbers are little endian. Unknown flags and trailing bytes are ignored.
 type peerClaim struct {
 	cluster, disk       uint64
@@ -37,12 +42,14 @@ type peerClaim struct {
 	fresh               bool   // the disk started empty, and the topology may not record it yet
 	restored            bool   // the sender knows that its data was copied from another disk
 	backup              env.Backup
+	sightings           []replica.Sighting // without their Node
 }
 
 const (
-	claimFresh    = 1 << 0
-	claimRestored = 1 << 1
-	claimBackup   = 1 << 2
+	claimFresh     = 1 << 0
+	claimRestored  = 1 << 1
+	claimBackup    = 1 << 2
+	claimSightings = 1 << 4
 )
 
 func (p peerClaim) encode() []byte {
@@ -60,6 +67,13 @@ func (p peerClaim) encode() []byte {
 		b[0] |= claimBackup
 		b = append(binary.LittleEndian.AppendUint64(b, uint64(p.backup.Moment)), p.backup.Parts)
 	}
+	if len(p.sightings) > 0 {
+		b[0] |= claimSightings
+		b = append(b, byte(len(p.sightings)))
+	}
+	for _, s := range p.sightings {
+		b = binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(b, s.Disk), s.Position)
+	}
 	return b
 }
 
@@ -71,6 +85,11 @@ func decodeClaim(b []byte) *peerClaim {
 		version: d.Fixed64(), fresh: flags&claimFresh != 0, restored: flags&claimRestored != 0}
 	if flags&claimBackup != 0 {
 		p.backup = env.Backup{Moment: int64(d.Fixed64()), Parts: d.Byte()}
+	}
+	if flags&claimSightings != 0 {
+		for range d.Byte() {
+			p.sightings = append(p.sightings, replica.Sighting{Disk: d.Fixed64(), Position: d.Fixed64()})
+		}
 	}
 	if d.Reason != "" {
 		return nil
@@ -89,6 +108,9 @@ const (
 	rejectDuplicate = "duplicate node ID"
 	// rejectBackup: the caller was restored from another backup; see env.Backup. It keeps running.
 	rejectBackup = "restored from another backup"
+	// rejectOtherHistory: the caller has seen the receiver's disk in a state that the receiver does
+	// not know, and is not at its recorded address. The caller keeps running.
+	rejectOtherHistory = "knows another history of this disk"
 )
 
 // caller is a node that is about to send on a new connection, which either side may have dialed.

@@ -46,6 +46,9 @@ func (a *admission) checkServingWithoutDisk() error {
 	if a.node.IsDraining() {
 		return wire.ErrDraining
 	}
+	if a.core.Env.IsReverted() {
+		return env.ErrReverted
+	}
 	if e := a.rejected.Load(); e != nil {
 		return e
 	}

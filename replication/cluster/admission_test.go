@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"errors"
+	"reflect"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -9,6 +10,7 @@ import (
 	"kvd/cmd/kvprove/testnode"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -54,8 +56,9 @@ func TestAdmit(t *testing.T) {
 
 func FuzzPeerClaim(f *testing.F) {
 	f.Add(peerClaim{cluster: 1, disk: 2, generation: 3, version: 4, restored: true}.encode())
+	f.Add(peerClaim{sightings: []replica.Sighting{{Disk: 1, Position: 2}}}.encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if p := decodeClaim(b); p != nil && *decodeClaim(p.encode()) != *p {
+		if p := decodeClaim(b); p != nil && !reflect.DeepEqual(decodeClaim(p.encode()), p) {
 			t.Errorf("%+v changes when it is encoded", p)
 		}
 	})
@@ -76,7 +79,7 @@ func TestCopyOfFreshDiskIsNotFresh(t *testing.T) {
 		t.Fatal(err)
 	}
 	restored, _ := clusterOn(t, fs, "copy", 3)
-	a, b := decodeClaim(original.PeerClaim()), decodeClaim(restored.PeerClaim())
+	a, b := decodeClaim(original.PeerClaim("")), decodeClaim(restored.PeerClaim(""))
 	if !a.fresh || a.restored || b.fresh || !b.restored || !restored.Ring().Restored {
 		t.Errorf("the original claims %+v, the copy %+v", a, b)
 	}
@@ -91,6 +94,22 @@ func TestMemberOfAMissedRecoveryIsAdmittedAtItsAddress(t *testing.T) {
 		if got := c.AdmitPeer(string(m.ID), addr, "", claim); got != want {
 			t.Errorf("from %s: %q, want %q", addr, got, want)
 		}
+	}
+}
+
+// A clone of a peer, as in a restore drill, knows positions that only the clone of this node had.
+func TestOnlyThePeerItselfProvesARevert(t *testing.T) {
+	c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
+	m := c.Members()[1]
+	claim := peerClaim{cluster: c.id,
+		sightings: []replica.Sighting{{Disk: c.core.Env.Config.Disk, Position: 7}}}.encode()
+	got := c.AdmitPeer(string(m.ID), "elsewhere:1", "", claim)
+	if err := c.admission.checkServing(); got != rejectOtherHistory || err != nil {
+		t.Errorf("after a call from a clone: %q, %v", got, err)
+	}
+	got = c.AdmitPeer(string(m.ID), m.Addr, "", claim)
+	if err := c.admission.checkServing(); got != "" || !errors.Is(err, wire.ErrDraining) {
+		t.Errorf("after a call from the member: %q, %v", got, err)
 	}
 }
 

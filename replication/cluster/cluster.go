@@ -78,6 +78,9 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := replica.RenewReverted(store, db.Hooks().RenewDiskNumber); err != nil {
+		return nil, err
+	}
 	if err := o.recordMembers(store, known, place); err != nil {
 		return nil, err
 	}

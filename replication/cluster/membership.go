@@ -41,6 +41,10 @@ var ErrReplaced = errors.New("the disk of this node was replaced by another one;
 var ErrGivenUp = errors.New("this node was declared dead and its replicas were rebuilt on other " +
 	"nodes; empty its data directory to join again")
 
+// ErrRenewal stops a node whose disk was reverted to a snapshot. It must be created again on the
+// same database, and then continues with a new disk.
+var ErrRenewal = errors.New("the disk of this node was reverted; restart it to renew the disk")
+
 // removalPause is how long a removed member keeps its connections, so that it learns of its
 // removal.
 const removalPause = 2 * time.Second
@@ -60,6 +64,8 @@ func (ms *membership) followMembers() {
 		ms.signalGone(ErrGivenUp)
 	case ms.isReplaced():
 		ms.signalGone(ErrReplaced)
+	case ms.isRenewalDue():
+		ms.signalGone(ErrRenewal)
 	}
 
 	ms.mu.Lock()
@@ -107,6 +113,12 @@ func (ms *membership) isReplaced() bool {
 	ms.core.Mutex.Lock()
 	defer ms.core.Mutex.Unlock()
 	return ms.core.Topology.Reports.IsDiskReplaced()
+}
+
+func (ms *membership) isRenewalDue() bool {
+	ms.core.Mutex.Lock()
+	defer ms.core.Mutex.Unlock()
+	return ms.core.Topology.Histories.IsRenewalDue()
 }
 
 // Generation returns [ring.Topology.Generation]. It is 0 until the first forced recovery and

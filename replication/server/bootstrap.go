@@ -144,7 +144,7 @@ func (callWatcher) Call(_ context.Context, _, dst []byte) ([]byte, error) {
 
 func (callWatcher) TryCall(_, dst []byte) ([]byte, bool) { return dst, false }
 func (callWatcher) WatchesNonMembers() bool              { return true }
-func (callWatcher) PeerClaim() []byte                    { return nil }
+func (callWatcher) PeerClaim(string) []byte              { return nil }
 func (callWatcher) HandlePeer(string, [][]byte)          {}
 func (callWatcher) PeerUp(string)                        {}
 func (callWatcher) PeerDown(string, error)               {}

@@ -17,8 +17,9 @@ import (
 //
 // The order of the calls is BeforeJoin, Opened, Serving, Draining, Closing. When a standalone node
 // is converted to a cluster, Server.Run calls Draining and Closing for the standalone node, and
-// then Opened and Serving for the member. If Open fails, Closing is not called, and the program
-// must release what BeforeJoin has acquired.
+// then Opened and Serving for the member. It does the same for a member whose disk was reverted to
+// a snapshot. If Open fails, Closing is not called, and the program must release what BeforeJoin
+// has acquired.
 type Hooks struct {
 	// BeforeJoin is called before the node asks a cluster to add it, with the address that it
 	// listens on. An error fails Open and leaves the cluster unchanged. Check here whatever could
@@ -56,7 +57,7 @@ type Hooks struct {
 }
 
 // Components describes an open node, and lets hooks send it requests without the network. The
-// Server owns Node and Cluster, so a hook must not run or drain them. A conversion to a cluster
+// Server owns Node and Cluster, so a hook must not run or drain them. Each call of Hooks.Opened
 // replaces them.
 type Components struct {
 	// Config is the configuration in effect, with the ID, Listen and TLSDir that the node chose.

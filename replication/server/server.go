@@ -15,6 +15,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/access"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 )
 
 // ErrClosed is returned by Run if the Server is closed or has already run.
@@ -117,7 +118,7 @@ func (s *Server) openNode(ctx context.Context) error {
 
 // Run serves requests until ctx is canceled, Close is called, or the node is decommissioned. It
 // then drains the node and returns nil. It returns an error if the node fails or is declared dead
-// by its cluster. A conversion from a standalone node to a cluster does not end Run.
+// by its cluster. Neither a conversion to a cluster nor the renewal of a reverted disk ends Run.
 //
 // Run can be called only once. To restart a node, close it and open it again.
 func (s *Server) Run(ctx context.Context) error {
@@ -134,27 +135,48 @@ func (s *Server) Run(ctx context.Context) error {
 	s.mu.Unlock()
 	defer s.running.Done()
 
-	err := s.settings.run(ctx, s.node, s.db)
-	if err != errConverted {
-		return err
+	// In two cases the node restarts within this call.
+	for {
+		err := s.settings.run(ctx, s.node, s.db)
+		switch err {
+		case errConverted:
+			err = s.closeConverted(ctx)
+		case cluster.ErrRenewal:
+			s.settings.Logger.Info("restarting with a new disk")
+			s.settings.keepPort(s.node)
+			err = s.closeNode()
+		default:
+			return err
+		}
+		if err != nil {
+			return err
+		}
+
+		if err := s.openNode(ctx); err != nil {
+			if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
+				return nil // an ordinary shutdown; the next Open continues from here
+			}
+			return err
+		}
 	}
-	// The standalone node has converted its data for a cluster (see convert.go), so it restarts as
-	// a member within this call.
+}
+
+// closeConverted closes a standalone node that has converted its data for a cluster, and makes its
+// database that of a member; see convert.go.
+func (s *Server) closeConverted(ctx context.Context) error {
 	standalone := s.node
-	err = errors.Join(s.closeNode(), s.settings.becomeMember(standalone, s.settings.Logger))
+	err := errors.Join(s.closeNode(), s.settings.becomeMember(standalone, s.settings.Logger))
 	if err == nil && s.settings.Engine.Tier.Store != nil {
 		err = s.applyMemberTierOptions(ctx)
 	}
-	if err != nil {
-		return err
-	}
-	if err := s.openNode(ctx); err != nil {
-		if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
-			return nil // an ordinary shutdown; the next Open finds the converted database
-		}
-		return err
-	}
-	return s.settings.run(ctx, s.node, s.db)
+	return err
+}
+
+// keepPort makes the successor of n listen on the same port, even if the system has chosen that.
+func (s *settings) keepPort(n *servedNode) {
+	_, port, _ := net.SplitHostPort(n.server.Addr().String())
+	host, _, _ := net.SplitHostPort(s.Listen) // n has been bound to it
+	s.Listen = net.JoinHostPort(host, port)
 }
 
 // applyMemberTierOptions reopens the database of a converted node. A member has other tier options

@@ -186,6 +186,7 @@ func (c *Core) LinkChanged(from ring.NodeID, up bool) {
 	if up {
 		c.Topology.Users.LinkUp(from)
 		c.Topology.Reports.Send(from)
+		c.Topology.Histories.Announce(from)
 		c.Env.Clocks.LinkUp(from)
 	} else {
 		c.Repair.LinkDown(from)

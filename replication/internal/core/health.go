@@ -94,6 +94,8 @@ func (c *Core) whyNotReady(isReceiving bool) string {
 	switch {
 	case c.Env.Replica.StallError() != nil:
 		return "its disk is stalled"
+	case c.Env.IsReverted():
+		return env.ErrReverted.Error()
 	case c.Env.IsRejected():
 		return "the other members reject this node"
 	case c.Topology.Users.Guard().Stale() && c.reachesPeer():

@@ -57,6 +57,9 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 	if err == nil {
 		err = op.Check()
 	}
+	if err == nil && s.Env.IsReverted() {
+		err = env.ErrReverted
+	}
 	if err == nil && deadline <= s.Env.Now.Since {
 		err = context.DeadlineExceeded // it has waited for the shard, or at the gate
 	}

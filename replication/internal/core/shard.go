@@ -164,7 +164,7 @@ func (s *Shard) message(from ring.NodeID, m *env.Message) {
 		e.Counts.Malformed++
 		return
 	}
-	if !s.acceptsSender(from, m) {
+	if e.IsCutOff(m.Kind) || !s.acceptsSender(from, m) {
 		return
 	}
 

@@ -54,7 +54,7 @@ type topic struct {
 }
 
 var (
-	gossipTopic      = topic{name: "gossip", kinds: []env.Kind{env.MsgGossip}}
+	gossipTopic      = topic{name: "gossip", kinds: []env.Kind{env.MsgGossip, env.MsgHistory}}
 	probeTopic       = topic{name: "pings, clock checks", kinds: []env.Kind{env.MsgPing, env.MsgClock}}
 	antiEntropyTopic = topic{name: "anti-entropy", kinds: []env.Kind{env.MsgSummary, env.MsgRoots}}
 

@@ -1,6 +1,10 @@
 package sim
 
-import "kvd/replication/internal/sim/simdisk"
+import (
+	"time"
+
+	"kvd/replication/internal/sim/simdisk"
+)
 
 // Snapshot returns an image of the disk of n, which may be running.
 func (n *Node) Snapshot() simdisk.Image { return n.Disk.Snapshot() }
@@ -12,6 +16,45 @@ func (n *Node) Revert(to simdisk.Image) {
 		n.Crash()
 	}
 	n.Disk.Revert(to)
+	n.wasReverted = true
 	n.Wiped = true
 	n.wipedAt = n.Cluster.Net.Now()
+}
+
+// admits does what the transport does when the present processes of n and m first connect: each
+// tells the other its sightings of it; see topology.Histories.
+func (n *Node) admits(m *Node) {
+	if !n.Up || !m.Up || n == m || n.admitted[m] == m.Process {
+		return
+	}
+	for _, pair := range [][2]*Node{{n, m}, {m, n}} {
+		a, b := pair[0], pair[1]
+		a.admitted[b] = b.Process
+		if h := &a.Core.Topology.Histories; h.ShowsRevert(b.Core.Topology.Histories.SightingsOf(a.ID)) {
+			if !a.wasReverted {
+				a.Cluster.Failf("%s takes its disk for a reverted one", a.ID)
+			}
+			h.Isolate()
+		}
+	}
+}
+
+// restartRenewed restarts a node that has asked for it, as a server does.
+func (n *Node) restartRenewed() {
+	n.Cluster.Counters["renewed disks"]++
+	n.Crash()
+	process := n.Process
+	n.Cluster.Net.After(50*time.Millisecond, func() {
+		if n.Process == process && !n.IsSpare() && !n.Lost {
+			n.Start()
+		}
+	})
+}
+
+// renumber gives the disk of n a new number, which no peer can have seen.
+func (n *Node) renumber() error {
+	n.Disk.Number = n.Cluster.NewDisk().Number
+	n.wasReverted = false
+	n.wipedAt = n.Cluster.Net.Now()
+	return nil
 }

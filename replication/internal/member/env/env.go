@@ -125,6 +125,9 @@ func (e *Env) runs(id uint64) bool { return e.Ops[id] != nil }
 
 // Send emits a message, which the network may lose.
 func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
+	if e.IsCutOff(m.Kind) {
+		return
+	}
 	// isAbout is set if the message concerns one partition; see epoch.go.
 	epoch, _, isAbout := e.epochOf(m)
 	if isAbout && e.Place.Epoch > 1 && e.Links[to] != nil {

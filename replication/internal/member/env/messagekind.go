@@ -69,10 +69,13 @@ const (
 	// MsgCompleteCommit asks the leader of a partition to propose its commit record again. It has
 	// no response.
 	MsgCompleteCommit Kind = 42
+
+	// MsgHistory detects disks that were reverted to a snapshot (package topology).
+	MsgHistory Kind = 44
 )
 
 // Kinds is greater than every built-in kind.
-const Kinds = 43
+const Kinds = 45
 
 // kindNames is indexed by Kind. Three names differ from their constants: "forget" is MsgPurge,
 // "line" is MsgRecovery, and "cas" is MsgPaxos.
@@ -86,7 +89,7 @@ var kindNames = [Kinds]string{
 	MsgCopies: "copies", MsgPulledCold: "pulled-cold", MsgUsers: "users",
 	MsgCheckpoint: "checkpoint", MsgConfirm: "confirm", MsgJournal: "journal", MsgAwait: "await",
 	MsgCacheFull: "cache-full", MsgPing: "ping", MsgStopping: "stopping", MsgSearch: "search",
-	MsgScanSpan: "scan-span", MsgCompleteCommit: "complete-commit",
+	MsgScanSpan: "scan-span", MsgCompleteCommit: "complete-commit", MsgHistory: "history",
 }
 
 // IsBuiltIn reports whether k is one of the kinds above.

@@ -59,6 +59,8 @@ type shared struct {
 	backlogEnd        atomicDuration // see Env.NoteBacklog
 	controlDue        atomicDuration // see Env.ExpectControlStep
 
+	isReverted atomic.Bool // see Env.IsReverted
+
 	retention retention
 	deletes   sender.Deletes // those that this node has forwarded
 

@@ -52,6 +52,7 @@ const (
 	JobApplyTopology       Job = "apply topology"
 	JobStoreRecoveryFence  Job = "store recovery fence"
 	JobConfirmIncarnation  Job = "confirm incarnation"
+	JobStoreHistory        Job = "store history"
 	JobCountKeys           Job = "count keys"
 )
 

@@ -41,15 +41,19 @@ type jumps []jump
 
 // loadJumps returns the stored jumps. A corrupt record counts as missing, so that it does not keep
 // the node from starting.
-func loadJumps(store Store) (all jumps, err error) {
+func loadJumps(store Store) (jumps, error) {
 	b, err := store.Get(nil, JournalJumpsKey)
 	if errors.Is(err, lsm.ErrNotFound) || isJournalCorrupt(err) {
 		return nil, nil
 	}
+	return decodeJumps(b), err
+}
+
+func decodeJumps(b []byte) (all jumps) {
 	for ; len(b) >= jumpBytes; b = b[jumpBytes:] {
 		all = append(all, jump{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:])})
 	}
-	return all, err
+	return all
 }
 
 func (js jumps) encode() (b []byte) {

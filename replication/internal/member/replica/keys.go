@@ -34,6 +34,7 @@ import (
 //	    'p'                 the placement, while it is that of a member list: claim.go
 //	    'f', 'b'            markers of a store that started empty: incarnation.go
 //	    'l' ...             incarnations of other nodes: incarnation.go
+//	    'h', 'm', 'x'       the detection of reverted disks: history.go
 //	    's'                 which persisted Merkle trees are valid: merklestore.go
 //	    'r'                 the node's record as a topology voter: voter.go
 //	    'v'                 the latest chosen topology: topology.go

@@ -1,0 +1,255 @@
+package topology_test
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/simdisk"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+func mustPut(t *testing.T, s *sim.Cluster, at *sim.Node, key, value string) {
+	t.Helper()
+	if _, err := s.Put(at, key, value, ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(3 * time.Second)
+}
+
+// wantValueOrError fails if a read at n returns anything but want within the next seconds.
+func wantValueOrError(t *testing.T, s *sim.Cluster, n *sim.Node, key, want string) {
+	t.Helper()
+	for range 20 {
+		r, err := s.Get(n, key, ring.Quorum)
+		if err == nil && (len(r.Values) != 1 || string(r.Values[0]) != want) {
+			t.Fatalf("%s reads %q, want %q or an error", n.ID, r.Values, want)
+		}
+		s.RunFor(200 * time.Millisecond)
+	}
+}
+
+// wantRenewed waits until n has caught up on a disk other than old, and the topology records it.
+func wantRenewed(t *testing.T, s *sim.Cluster, n *sim.Node, old uint64) {
+	t.Helper()
+	if !s.RunAtMost(2*time.Minute, func() bool {
+		return n.Up && n.Disk.Number != old && n.Core.Env.OnRecordedDisk() && !n.Core.Env.StartedEmpty
+	}) {
+		t.Fatalf("%s has not caught up on a new disk", n.ID)
+	}
+}
+
+func restartAndRun(s *sim.Cluster, n *sim.Node) {
+	n.Stop()
+	n.Start()
+	s.RunFor(3 * time.Second)
+}
+
+// The last write is on n2 and on the lost state of n3. n1 has only seen n3 run after the snapshot.
+func TestRevertedDiskDoesNotCount(t *testing.T) {
+	testform.Slow(t)
+	for _, key := range []string{"k", "atomic/k"} {
+		for _, variant := range []string{"stopped", "running", "clock set back", "restarted twice",
+			"peer lost power", "full disk"} {
+			t.Run(key+"/"+variant, func(t *testing.T) {
+				s := sim.AtomicCluster(t, 3, 3)
+				n1, n2, n3 := s.Nodes[0], s.Nodes[1], s.Nodes[2]
+				mustPut(t, s, n2, key, "old")
+				image, disk := n3.Snapshot(), n3.Disk.Number
+				if variant == "running" {
+					mustPut(t, s, n2, "other", "v")
+				} else {
+					restartAndRun(s, n3)
+				}
+				lostStart := n3.Replica.Incarnation()
+				if variant == "peer lost power" {
+					n1.Disk.Log = nil
+				}
+				n1.Crash()
+				s.RunFor(10 * time.Second)
+				mustPut(t, s, n2, key, "new")
+				n2.Crash()
+
+				n3.Revert(image)
+				switch variant {
+				case "clock set back":
+					clockAt(n3, lostStart)
+				case "restarted twice":
+					n3.Start()
+					s.RunFor(time.Second)
+					restartAndRun(s, n3)
+					n3.Crash()
+				}
+				n3.Start()
+				n3.Disk.Full = variant == "full disk"
+				n1.Start()
+				wantValueOrError(t, s, n1, key, "new")
+				wantValueOrError(t, s, n3, key, "new")
+
+				n3.Disk.Full = false
+				n2.Start()
+				wantRenewed(t, s, n3, disk)
+				s.RunFor(20 * time.Second)
+				n2.Crash()
+				s.RunFor(10 * time.Second)
+				s.WantValue(t, n3, key, "new")
+			})
+		}
+	}
+}
+
+// n3 runs and writes with a peer that knows nothing, which must not hide the revert from n2.
+func TestRevertIsDetectedAfterIgnorantPeers(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 3, 3)
+	n1, n2, n3 := s.Nodes[0], s.Nodes[1], s.Nodes[2]
+	n1.Crash()
+	s.RunFor(10 * time.Second)
+	image, disk := n3.Snapshot(), n3.Disk.Number
+	mustPut(t, s, n2, "k", "new")
+	n2.Crash()
+	n3.Revert(image)
+	n1.Start()
+	n3.Start()
+	for range 3 {
+		restartAndRun(s, n3)
+		mustPut(t, s, n3, "other", "v")
+	}
+	n2.Start()
+	wantRenewed(t, s, n3, disk)
+	s.WantValue(t, n3, "k", "new")
+	s.WantValue(t, n3, "other", "v")
+}
+
+func TestRevertIsRememberedAcrossACrash(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 3, 3)
+	n1, n2, n3 := s.Nodes[0], s.Nodes[1], s.Nodes[2]
+	image, disk := n3.Snapshot(), n3.Disk.Number
+	restartAndRun(s, n3)
+	n1.Crash()
+	n3.Revert(image)
+	n3.Start()
+	if !s.RunAtMost(time.Second, n3.Core.Env.IsReverted) {
+		t.Fatal("the revert is not detected")
+	}
+	n2.Crash()
+	s.RunFor(2 * time.Second)
+	n3.Crash()
+	n3.Start()
+	if _, err := s.Get(n3, "k", ring.One); !errors.Is(err, wire.ErrDraining) {
+		t.Errorf("a read at the reverted node: %v", err)
+	}
+	n1.Start()
+	n2.Start()
+	wantRenewed(t, s, n3, disk)
+}
+
+func TestRevertBringsBackNoPurgedKey(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 3, 3)
+	n1, n3 := s.Nodes[0], s.Nodes[2]
+	keys := []string{"k", "atomic/k"}
+	for _, key := range keys {
+		mustPut(t, s, n1, key, "deleted")
+	}
+	image, disk := n3.Snapshot(), n3.Disk.Number
+	for _, key := range keys {
+		if err := s.Delete(n1, key); err != nil {
+			t.Fatal(err)
+		}
+	}
+	stored := func() (n int) {
+		for _, node := range s.Nodes {
+			for _, key := range keys {
+				n += len(node.Disk.Live.Object(ring.PartitionOf([]byte(key)), []byte(key)).Clock)
+			}
+		}
+		return n
+	}
+	if !s.RunAtMost(time.Hour, func() bool { return stored() == 0 }) {
+		t.Fatal("the tombstones are not purged")
+	}
+	n3.Revert(image)
+	n3.Start()
+	wantRenewed(t, s, n3, disk)
+	s.RunFor(30 * time.Second)
+	if stored() > 0 {
+		t.Error("a deleted key has returned")
+	}
+}
+
+// Snapshots of different times make all nodes but the last look reverted. Some partitions have no
+// other owners than those.
+func TestRevertOfAllNodesKeepsACopyOfEachPartition(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 5, 3)
+	const keys = 60
+	for i := range keys {
+		if _, err := s.Put(s.Nodes[0], fmt.Sprint("k", i), "v", ring.All, true); err != nil {
+			t.Fatal(err)
+		}
+	}
+	var images []simdisk.Image
+	for _, n := range s.Nodes {
+		images = append(images, n.Snapshot())
+		restartAndRun(s, n)
+	}
+	for i, n := range s.Nodes {
+		n.Revert(images[i])
+	}
+	for _, n := range s.Nodes {
+		n.Start()
+	}
+	s.RunFor(30 * time.Second)
+	if n := s.Counters["renewed disks"]; n != 4 {
+		t.Errorf("%d disks were renewed, want 4", n)
+	}
+	for i := range keys {
+		copies := 0
+		for _, n := range s.Nodes {
+			if n.Has(fmt.Sprint("k", i)) {
+				copies++
+			}
+		}
+		if copies == 0 {
+			t.Fatalf("no node has k%d", i)
+		}
+	}
+}
+
+// The simulator fails any test in which a disk that was not reverted is taken for one.
+func TestRestartsAreNotTakenForReverts(t *testing.T) {
+	s := sim.QuietCluster(t, 3, env.Switches{})
+	n := s.Nodes[2]
+	disk := n.Disk.Number
+	for i := range 40 {
+		// The power fails at ever later points of a start.
+		n.Disk.Log = nil
+		n.Crash()
+		n.Clock -= time.Hour * time.Duration(i%2)
+		n.Start()
+		n.Disk.Full = i%5 == 4
+		s.RunFor(time.Duration(i) * time.Millisecond)
+	}
+	restartAndRun(s, n)
+
+	// A slow sync must not let a peer see a position that the disk then loses.
+	n.Crash()
+	n.Slow = 200 * time.Millisecond
+	n.Start()
+	s.RunFor(300 * time.Millisecond)
+	n.Disk.Log = nil
+	n.Crash()
+	n.Slow = 0
+	n.Start()
+	s.RunFor(5 * time.Second)
+	if s.Failure != "" || n.Disk.Number != disk || n.Core.Env.IsReverted() {
+		t.Errorf("the disk is taken for a reverted one: %s", s.Failure)
+	}
+}
