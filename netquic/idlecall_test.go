@@ -52,3 +52,57 @@ func TestIdleCallsDoNotHoldBackOthers(t *testing.T) {
 		t.Errorf("%d calls are counted as in flight", n)
 	}
 }
+
+func TestIdleCallEndsOnlyAtASilentServer(t *testing.T) {
+	for _, latency := range []time.Duration{time.Millisecond, 40 * time.Millisecond} {
+		inSimulatedTime(t, func(t *testing.T) {
+			h := &longPoller{release: make(chan struct{})}
+			h.waiting.Add(2)
+			defer close(h.release)
+			r := &holdingRelay{latency: latency}
+			c := dialRelayed(t, serve(t, h, Options{}), r)
+			deadline := time.Now().Add(time.Minute)
+			once, patient := make(chan error, 1), make(chan error, 1)
+			go func() {
+				_, err := c.CallIdleOnce(t.Context(), deadline, []byte("w"), nil)
+				once <- err
+			}()
+			go func() {
+				_, err := c.CallIdle(t.Context(), deadline, []byte("w"), nil)
+				patient <- err
+			}()
+			h.waiting.Wait()
+
+			conn := c.links[0].current.Load().conn
+			time.Sleep(2 * time.Second)
+			before := conn.ConnectionStats().PacketsSent
+			time.Sleep(10 * time.Second)
+			if sent := conn.ConnectionStats().PacketsSent - before; sent > 30 {
+				t.Errorf("%d packets in 10 idle seconds", sent)
+			}
+			for range 20 { // a busy server
+				r.hold(400 * time.Millisecond)
+				time.Sleep(530 * time.Millisecond)
+			}
+			if len(once) > 0 || c.IsSuspect() {
+				t.Fatalf("latency %v: the call has left a server that responds", latency)
+			}
+
+			// The relay holds only one direction, so the server must have nothing to retransmit.
+			time.Sleep(3 * time.Second)
+			for n := conn.ConnectionStats().PacketsReceived; n == conn.ConnectionStats().PacketsReceived; {
+				time.Sleep(time.Millisecond)
+			}
+			time.Sleep(100 * time.Millisecond)
+			r.hold(3 * time.Second)
+			time.Sleep(1500 * time.Millisecond)
+			if len(once) == 0 || !c.IsSuspect() {
+				t.Errorf("latency %v: the call still waits for a silent server", latency)
+			}
+			time.Sleep(3 * time.Second)
+			if len(patient) > 0 {
+				t.Errorf("a call without another server has ended: %v", <-patient)
+			}
+		})
+	}
+}

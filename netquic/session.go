@@ -38,6 +38,8 @@ type session struct {
 	clock    serverClock     // estimates the server's clock, for timed requests
 	detector silenceDetector // notices a server that stops responding
 
+	heartbeat heartbeat // notices the same during idle calls
+
 	verified  atomic.Bool   // the session has passed the check of Client.CheckServer
 	verifying chan struct{} // a semaphore that is held while that check runs
 }
@@ -348,7 +350,12 @@ func (stream *clientStream) attempt(ctx context.Context, deadline time.Time, nee
 	defer stream.release(slot)
 
 	// A caller that can fail over needs to know if the server falls silent.
-	if persist != untilDeadline {
+	switch {
+	case persist == untilDeadline: // it waits in any case
+	case isIdle:
+		endBeats := stream.session.keepBeating()
+		defer endBeats()
+	default:
 		stream.session.watchSilence()
 	}
 

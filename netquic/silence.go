@@ -192,11 +192,27 @@ func (s *session) checkSilence() {
 	// Ping when a round trip has passed without a packet. One ping in each period is enough,
 	// because QUIC retransmits it.
 	if d.quietChecks%limit == 1+int(minRTT/roundtrip.CheckInterval) {
-		// Every release responds to a request with a zero timeout, and does not execute it.
-		s.streams[0].out.trySend(appendRequest(nil, pingID, 0, nil))
+		s.ping()
 	}
 	d.timer.Reset(time.Duration(checks) * roundtrip.CheckInterval)
 }
+
+// declareSilent acts on a silence that the heartbeat has found; see idlecall.go. The checks then
+// decide when the server is no longer suspect.
+func (s *session) declareSilent() {
+	d := &s.detector
+	d.mu.Lock()
+	d.suspectLeft = suspectChecks
+	d.isSuspect.Store(true)
+	s.failRepeatable()
+	d.mu.Unlock()
+
+	s.watchSilence()
+}
+
+// ping makes the server send a packet. Every release responds to a request with a zero timeout, and
+// does not execute it.
+func (s *session) ping() { s.streams[0].out.trySend(appendRequest(nil, pingID, 0, nil)) }
 
 // pingID is the request ID of a ping. No call has it.
 const pingID = 0

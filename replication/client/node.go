@@ -49,13 +49,20 @@ type failoverCaller interface {
 // watcher. Their long response time must not be taken for a sign of overload.
 type idleCaller interface {
 	CallIdle(ctx context.Context, deadline time.Time, req, dst []byte) ([]byte, error)
+	CallIdleOnce(ctx context.Context, deadline time.Time, req, dst []byte) ([]byte, error)
 }
 
-func callIdle(ctx context.Context, deadline time.Time, conn Caller, req []byte) ([]byte, error) {
-	if idler, ok := conn.(idleCaller); ok {
+// callIdle sends such a request. With mayFailOver, it ends when the node falls silent.
+func callIdle(ctx context.Context, deadline time.Time, conn Caller, req []byte,
+	mayFailOver bool) ([]byte, error) {
+	switch idler, ok := conn.(idleCaller); {
+	case !ok:
+		return callBy(ctx, deadline, conn, req)
+	case mayFailOver:
+		return idler.CallIdleOnce(ctx, deadline, req, nil)
+	default:
 		return idler.CallIdle(ctx, deadline, req, nil)
 	}
-	return callBy(ctx, deadline, conn, req)
 }
 
 const (
@@ -120,10 +127,12 @@ func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, conn *
 	var resp []byte
 	var err error
 	// If there is another node to try, the transport may fail the request early (CallOnce).
-	switch r := c.table().ring; {
+	r := c.table().ring
+	mayFailOver := conn.failover != nil && r != nil && len(r.Members) > 1
+	switch {
 	case op.Kind == wire.KindAwait:
-		resp, err = callIdle(ctx, deadline, conn.Caller, a.request)
-	case conn.failover != nil && r != nil && len(r.Members) > 1:
+		resp, err = callIdle(ctx, deadline, conn.Caller, a.request, mayFailOver)
+	case mayFailOver:
 		resp, err = conn.failover.CallOnce(ctx, deadline, a.request, nil, mayAbandon)
 	default:
 		resp, err = callBy(ctx, deadline, conn.Caller, a.request)

@@ -1,6 +1,8 @@
 package client
 
 import (
+	"cmp"
+	"hash/maphash"
 	"math/rand/v2"
 	"slices"
 
@@ -19,7 +21,7 @@ type route struct {
 	c      *ClusterClient
 	ring   *wire.Ring
 	owners []int           // the replicas of the key, as indexes of ring.Members
-	isFeed bool            // a request of the change feed, which begins at routingTable.feedAddr
+	feed   []string        // for a request of the change feed, precedes all others; see feedRoute
 	first  int             // index in owners of the replica to try first
 	begin  int             // index of the member to try first
 	pass   verdict.Verdict // the worst one that the current pass accepts
@@ -35,12 +37,44 @@ func (c *ClusterClient) route(r *wire.Ring, op *wire.Op) route {
 	if op.Kind != wire.KindPage {
 		part = ring.PartitionOf(op.Key)
 	}
-	w := route{c: c, ring: r, isFeed: op.Kind == wire.KindJournal || op.Kind == wire.KindAwait}
-	if int(part) < min(len(r.Owners), ring.Partitions) {
+	w := route{c: c, ring: r}
+	if op.Kind == wire.KindJournal || op.Kind == wire.KindAwait {
+		w.feed = c.feedRoute(r, c.table().feedAddr)
+	} else if int(part) < min(len(r.Owners), ring.Partitions) {
 		w.owners = r.Owners[part]
 		w.first = c.firstReplica(r, op, part, w.owners)
 	}
 	return w
+}
+
+// feedRoute returns the addresses of the members and the seeds in the order in which the client's
+// watchers try them, rotated to begin at first if that is among them. Any member serves any prefix
+// equally well. Each client therefore has a random order of its own, which spreads the watchers of
+// a prefix, also those that leave a failed node. The members in the client's zone come first.
+func (c *ClusterClient) feedRoute(r *wire.Ring, first string) []string {
+	var near, far []string
+	for i := range r.Members {
+		if m := &r.Members[i]; c.Zone != "" && m.Zone == c.Zone {
+			near = append(near, m.Addr)
+		} else {
+			far = append(far, m.Addr)
+		}
+	}
+
+	byHash := func(a, b string) int {
+		return cmp.Compare(maphash.String(c.feedSeed, a), maphash.String(c.feedSeed, b))
+	}
+	slices.SortFunc(near, byHash)
+	slices.SortFunc(far, byHash)
+	addrs := slices.DeleteFunc(append(near, far...), func(addr string) bool { return addr == "" })
+	for _, seed := range c.seeds {
+		if !slices.Contains(addrs, seed) {
+			addrs = append(addrs, seed)
+		}
+	}
+
+	at := max(0, slices.Index(addrs, first))
+	return slices.Concat(addrs[at:], addrs[:at])
 }
 
 // firstReplica returns the index in owners of the replica to try first:
@@ -105,13 +139,11 @@ func (w *route) next() string {
 
 // at returns the address at position i, even if it has failed or was already returned.
 func (w *route) at(i int, t *routingTable) (addr string, end bool) {
-	if w.isFeed {
-		i--
-		if i < 0 {
-			return t.feedAddr, false
-		}
+	if i < len(w.feed) {
+		return w.feed[i], false
 	}
 
+	i -= len(w.feed)
 	if i < len(w.owners) {
 		return w.ring.Members[w.owners[(w.first+i)%len(w.owners)]].Addr, false
 	}
