@@ -39,9 +39,7 @@ func (t *Topology) raiseVersions(next Settings) Settings {
 	if next.VersionsAbove() <= t.Settings.VersionsAbove() {
 		return next.with(Settings{VersionsAbove: t.Settings[VersionsAbove]})
 	}
-	for part := range t.Parts {
-		t.Parts[part].Since = t.Epoch
-	}
+	t.FenceAll()
 	return next
 }
 

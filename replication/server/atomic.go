@@ -37,8 +37,7 @@ func (c *memberStartup) addAtomicRule(ctx context.Context, n *servedNode) {
 		err := makeAtomic(ctx, local)
 		if _, isRefused := errors.AsType[*ring.ChangeError](err); isRefused {
 			c.log.Warn("the bucket atomic is not linearizable, unlike in a new cluster", "reason",
-				err, "to_change_it",
-				"empty the bucket, and run: kvd bucket set atomic linearizable")
+				err, "to_change_it", "see: kvd bucket set --help")
 		} else if err != nil {
 			continue
 		}

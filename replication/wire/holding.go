@@ -8,11 +8,11 @@ import (
 // Holding counts the keys that one node has in a bucket. It is the JSON response to a [KindMembers]
 // request whose change is a ring.Holding. The zero Holding means that the bucket is empty.
 type Holding struct {
-	Keys      int    `json:"keys,omitempty"` // keys with a value; see MaxHoldingCount
-	Deletions int    `json:"deletions,omitempty"`
-	Others    int    `json:"others,omitempty"` // of both, those held as a fallback replica
-	Such      string `json:"such,omitempty"`   // one of the keys
-	Fault     string `json:"fault,omitempty"`  // why the node cannot count
+	Keys      int    `json:"keys,omitempty"`      // keys with a value; see MaxHoldingCount
+	Deletions int    `json:"deletions,omitempty"` // deleted or expired keys
+	Others    int    `json:"others,omitempty"`    // keys with a value, held as a fallback replica
+	Such      string `json:"such,omitempty"`      // one of the keys
+	Fault     string `json:"fault,omitempty"`     // why the node cannot count
 }
 
 // MaxHoldingCount is the number of objects at which a node stops counting.

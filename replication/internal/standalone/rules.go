@@ -165,7 +165,7 @@ func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) 
 		return err
 	}
 
-	next, err := s.nextRules(rules, change)
+	next, err := s.nextRules(ctx, rules, change, onlyPlan)
 	if err != nil || onlyPlan {
 		return err
 	}
@@ -275,7 +275,8 @@ func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, er
 }
 
 // nextRules returns the rules after a change.
-func (s *Store) nextRules(rules ring.Rules, change ring.Change) (ring.Rules, error) {
+func (s *Store) nextRules(ctx context.Context, rules ring.Rules, change ring.Change,
+	onlyPlan bool) (ring.Rules, error) {
 	t, err := s.asTopology(rules, "bucket rules")
 	if err == nil {
 		t, err = t.With(change)
@@ -292,14 +293,67 @@ func (s *Store) nextRules(rules ring.Rules, change ring.Change) (ring.Rules, err
 			" is always linearizable"}
 	}
 	// Reopen the bucket as if it were empty (true). checkEmpty fails the change if it is not.
-	return t.Reopened(change.Bucket, true).Rules(), s.checkEmpty(change.Bucket)
+	return t.Reopened(change.Bucket, true).Rules(), s.checkEmpty(ctx, change.Bucket, onlyPlan)
 }
 
 const mustBeEmpty = "a bucket can be changed to or from linearizable only while it is empty; "
 
-// checkEmpty returns a *ring.ChangeError if a bucket has an object. As in a cluster, an expired
-// value counts until it is purged.
-func (s *Store) checkEmpty(bucket string) error {
+// checkEmpty returns a *ring.ChangeError if a bucket has a value that has not expired. Otherwise it
+// purges the expired ones, unless onlyPlan is set.
+func (s *Store) checkEmpty(ctx context.Context, bucket string, onlyPlan bool) error {
+	now := time.Now().UnixMilli()
+	refuse := func(key []byte) error {
+		return &ring.ChangeError{Reason: mustBeEmpty +
+			fmt.Sprintf("the node has the key %.100q", key)}
+	}
+
+	hasExpired := false
+	err := s.eachInBucket(bucket, func(key, object []byte) error {
+		o, err := decodeValues(object, key)
+		if err != nil || len(s.Resolve(key, o).ValuesAt(now)) > 0 {
+			return refuse(key)
+		}
+		hasExpired = true
+		return nil
+	})
+	if err != nil || !hasExpired || onlyPlan {
+		return err
+	}
+
+	var keys [][]byte
+	purge := func() error {
+		defer func() { keys = nil }()
+		return s.apply(ctx, exclusive, func(b *writeBatch) error {
+			// The watch is for the writes of clients, which are blocked now.
+			w := s.buckets.watched
+			defer w.isWritten.Store(w.isWritten.Load())
+
+			b.isDeletion = true
+			for _, key := range keys {
+				old, err := s.Object(key)
+				if err != nil || len(s.Resolve(key, old).ValuesAt(now)) > 0 {
+					return cmp.Or(err, refuse(key))
+				}
+				b.putValues(key, &old, new(version.Object))
+			}
+			return nil
+		})
+	}
+
+	err = s.eachInBucket(bucket, func(key, _ []byte) error {
+		if keys = append(keys, bytes.Clone(key)); len(keys) < SweepChunkSize {
+			return nil
+		}
+		return purge()
+	})
+	if err != nil || len(keys) == 0 {
+		return err
+	}
+	return purge()
+}
+
+// eachInBucket calls fn for the objects of a bucket, until it fails.
+func (s *Store) eachInBucket(bucket string, fn func(key, object []byte) error) (err error) {
 	var lower, upper []byte
 	if bucket != "" { // the keys without a slash are spread over the whole key space
 		lower = []byte(bucket + "/")
@@ -307,22 +361,17 @@ func (s *Store) checkEmpty(bucket string) error {
 	}
 
 	it := s.db.NewIter(lsm.IterOptions{Lower: s.lower(lower), Upper: s.upper(upper)})
-	var refusal error
-	for ok := it.First(); ok; {
+	for ok := it.First(); ok && err == nil; {
 		key := it.Key()[len(objectKeyPrefix):]
 		if other := ring.BucketOf(key); string(other) != bucket {
 			// Skip all keys of the other bucket.
 			ok = it.SeekGE(replica.PrefixEnd(s.lower(key[:len(other)+1])))
 			continue
 		}
-		reason := mustBeEmpty + fmt.Sprintf("the node has the key %.100q", key)
-		o, err := decodeValues(it.Value(), key)
-		if err == nil && len(o.ValuesAt(time.Now().UnixMilli())) == 0 {
-			reason += ", which has expired and will be purged in a few minutes"
+		if err = fn(key, it.Value()); err == nil {
+			ok = it.Next()
 		}
-		refusal = &ring.ChangeError{Reason: reason}
-		break
 	}
 
-	return cmp.Or(errors.Join(it.Err(), it.Close()), refusal)
+	return cmp.Or(errors.Join(it.Err(), it.Close()), err)
 }

@@ -19,8 +19,17 @@ var bucketSetHelp = `Change how the bucket NAME handles concurrent writes. The r
   lww           ` + ruleDescriptions["lww"] + `
   linearizable  ` + ruleDescriptions["linearizable"] + `
 
-A bucket can be changed to or from linearizable only while it is empty and all nodes are up. An
-empty NAME ('') selects the keys that contain no slash.
+An empty NAME ('') selects the keys that contain no slash.
+
+A bucket can be changed to or from linearizable only while it is empty and all nodes are up. To
+convert one that has keys, stop its clients, and run:
+
+  kvd export --prefix NAME/ --jsonl FILE
+  kvd del --prefix NAME/ --yes
+  kvd bucket set NAME linearizable
+  kvd import --jsonl FILE
+
+The import fails for keys that have siblings, so resolve those first.
 
 In a cluster, --sloppy makes sloppy quorums the default of the bucket, or with --all of every bucket
 that is not linearizable. Other nodes then take the place of replicas that are down, but a read can

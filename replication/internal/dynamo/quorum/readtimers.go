@@ -42,6 +42,10 @@ func (g *getOp) Wake(e *env.Env) {
 		return
 	}
 
+	if g.restartIfStale(e) {
+		return // what it has read must not be sent as a repair in another partition epoch
+	}
+
 	// begin has set only the earliest timer. The read has outlasted that one, so set the others.
 	if !g.hasTimers {
 		g.hasTimers = true

@@ -12,7 +12,8 @@ import (
 
 // This file looks up the policy of a bucket, and supports changing it. Objects that were written
 // under one policy may be invalid under another. A bucket is therefore first closed, which rejects
-// its writes, and each node then counts its objects to check that it is empty.
+// its writes, and each node then counts its objects to check that it is empty. What is left of
+// deleted keys is purged; see bucketpurge.go.
 
 // policy returns the conflict resolution policy of the key's bucket.
 func (st *objectStore) policy(key []byte) version.Policy {
@@ -37,62 +38,127 @@ var ErrBucketClosed = fmt.Errorf(
 	"%w: the rule of the key's bucket is being changed; try again shortly",
 	wire.ErrOverloaded)
 
-// CountKeys returns the job that counts the objects in a bucket, up to wire.MaxHoldingCount. A
-// change of the bucket's rule uses it to check that the bucket is empty. An error becomes
-// Holding.Fault.
-func CountKeys(bucket string, done func(wire.Holding)) *Work {
-	var h wire.Holding
-	run := func(r *Replica, _ *Work) error { return r.objects.countBucket(bucket, &h) }
-	return newJob(JobCountKeys, run, func(err error) {
-		if err != nil {
-			h.Fault = err.Error()
-		}
-		done(h)
-	})
+// BucketStep is one step of a walk through a bucket on this node. A step ends with a partition.
+type BucketStep struct {
+	Bucket string
+	From   ring.Partition
+	// IsThorough makes the walk look for values behind any number of deleted keys. Otherwise there
+	// is one step, which ends at wire.MaxHoldingCount objects of any kind.
+	IsThorough bool
+	// PurgeIn, unless it is 0, is the epoch of a topology in which the bucket is closed, and no
+	// member has a value of it. While that is the node's epoch, the step purges the deleted keys.
+	PurgeIn uint64
 }
 
-// countBucket counts live keys, tombstones (Deletions), and objects of other owners (Others).
-func (st *objectStore) countBucket(bucket string, h *wire.Holding) error {
-	st.waitForWriters() // they may have begun before the bucket was closed
-	for part := range ring.Partition(ring.Partitions) {
-		// The commit record is read first, because its writes move from there to their keys.
-		committed, err := st.committedKeys(bucket, part)
+// BucketCount is the result of a BucketStep. Deletions counts all that a purge has left of the
+// objects without a value: tombstones, expired values, and records below a floor.
+type BucketCount struct {
+	wire.Holding
+	Next ring.Partition `json:"next,omitempty"` // where the walk continues; 0 if it has ended
+}
+
+// A step ends after about this many objects, so that it takes a fraction of a second.
+const (
+	countedPerStep = 64 << 10
+	purgedPerStep  = 8 << 10
+)
+
+// CountKeys returns the job of a step. A change of the bucket's rule uses it to check that the
+// bucket is empty, and to make it so. An error becomes Holding.Fault.
+func CountKeys(step BucketStep, done func(BucketCount)) *Work {
+	var c BucketCount
+	run := func(r *Replica, w *Work) error { return r.walkBucket(w, &step, &c) }
+	w := newJob(JobCountKeys, run, func(err error) {
 		if err != nil {
-			return err
+			c.Fault = err.Error()
+		}
+		done(c)
+	})
+	if step.PurgeIn != 0 {
+		return w.synced() // a crash must not bring back an object of the old policy
+	}
+	return w
+}
+
+func (r *Replica) walkBucket(w *Work, step *BucketStep, c *BucketCount) error {
+	r.objects.waitForWriters() // they may have begun before the bucket was closed
+	purged := 0
+	for part := step.From; part < ring.Partitions; part++ {
+		if c.Deletions >= countedPerStep || purged >= purgedPerStep {
+			c.Next = part
+			return nil
 		}
 
-		p := st.lock(part)
-		isRetained := st.retains(part)
-		p.mu.Unlock()
-
-		before := *h
-		err = st.eachInBucket(bucket, part,
-			func(key, object []byte) (more bool, err error) {
-				switch o, _, err := decodeStored(object, nil, part, key); {
-				case err != nil:
-					return false, err
-				case !isRetained:
-					h.Others++ // held only as a fallback replica
-				case o.Deleted():
-					h.Deletions++
-				default:
-					h.Keys++
-					h.Such = string(key[:min(len(key), maxExampleKeyBytes)]) // an example
-				}
-				return h.Keys+h.Deletions+h.Others < wire.MaxHoldingCount, nil
-			})
-
-		// A committed transaction may not have written its keys yet, and counts as one key.
-		if len(committed) > 0 && *h == before {
-			h.Keys++
-			h.Such = string(committed[0][:min(len(committed[0]), maxExampleKeyBytes)])
+		if step.PurgeIn != 0 {
+			n, err := r.purgeBucket(w, step, part)
+			if err != nil {
+				return err
+			}
+			purged += n
 		}
-		if err != nil || h.Keys+h.Deletions+h.Others >= wire.MaxHoldingCount {
+
+		err := r.objects.countBucket(step, part, w.WallMillis, &c.Holding)
+		if err != nil || step.hasEnough(&c.Holding) {
 			return err
 		}
 	}
-
 	return nil
+}
+
+// hasEnough reports whether counting more objects is pointless.
+func (s *BucketStep) hasEnough(h *wire.Holding) bool {
+	n := h.Keys + h.Others
+	if !s.IsThorough {
+		n += h.Deletions
+	}
+	return n >= wire.MaxHoldingCount
+}
+
+// countBucket adds the objects of one partition to h.
+func (st *objectStore) countBucket(step *BucketStep, part ring.Partition, now int64,
+	h *wire.Holding) error {
+	// The commit record is read first, because its writes move from there to their keys.
+	committed, err := st.committedKeys(step.Bucket, part)
+	if err != nil {
+		return err
+	}
+
+	p := st.lock(part)
+	isRetained := st.retains(part)
+	p.mu.Unlock()
+
+	before := h.Keys
+	err = st.eachInBucket(step.Bucket, part, func(key, object []byte) (more bool, err error) {
+		switch o, _, err := decodeStored(object, nil, part, key); {
+		case err != nil:
+			return false, err
+		case !st.hasValue(part, key, &o, now):
+			h.Deletions++
+		case !isRetained:
+			h.Others++ // held only as a fallback replica
+		default:
+			h.Keys++
+			h.Such = string(key[:min(len(key), maxExampleKeyBytes)]) // an example
+		}
+		return !step.hasEnough(h), nil
+	})
+
+	// A committed transaction may not have written its keys yet, and counts as one key.
+	if len(committed) > 0 && h.Keys == before {
+		h.Keys++
+		h.Such = string(committed[0][:min(len(committed[0]), maxExampleKeyBytes)])
+	}
+	return err
+}
+
+// hasValue reports whether a read of this replica could return a value from the object of a key.
+func (st *objectStore) hasValue(part ring.Partition, key []byte, o *version.Object,
+	now int64) bool {
+	rec, isRecord := cas.RecordOf(*o)
+	if isRecord && st.floorsOf(part).Covers(key, uint64(rec.At)) {
+		return false
+	}
+	return len(o.ValuesAt(now)) > 0
 }
 
 // maxExampleKeyBytes limits the length of the key that countBucket reports as an example.

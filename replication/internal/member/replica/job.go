@@ -10,7 +10,7 @@ import (
 // Replica.Do runs, and a continuation that the requesting shard calls with the outcome. A function
 // of this package builds each, so that a request and its continuation stand together:
 //
-//	e.Do(replica.CountKeys(bucket, func(h wire.Holding) { ... }))
+//	e.Do(replica.CountKeys(step, func(c replica.BucketCount) { ... }))
 //
 // The continuation is called once: after an error, or else when the job has run and, if it is a
 // synced job, has become durable. The name selects how the job is scheduled, and lets the simulator

@@ -24,17 +24,29 @@ import (
 // empty, it reopens the bucket with the new policy, and otherwise with the old one. Clients retry
 // meanwhile.
 //
+// Deleted keys are no obstacle, because a further round purges them from the closed bucket. Their
+// tombstones have nothing left to hide: no member stores a value, not even with a hint or because
+// it has missed a delete. A value can only be in a message. The topology that orders the purge
+// therefore fences off all earlier messages, whichever policy the bucket gets in the end. The
+// bucket reopens with another fence, which stops the tombstones that were in transit.
+//
 // The rebalance coordinator runs this operation. If it stops midway, its successor continues.
 type bucketOp struct {
-	manager   *Manager
-	id        uint64
-	change    ring.Change                   // has only Bucket if another coordinator began it
-	closed    *ring.Topology                // topology that closes the bucket; nil before that
-	deadline  time.Duration                 // for the members' responses
-	queriedAt map[ring.NodeID]time.Duration // when each member was last queried
-	responses map[ring.NodeID]wire.Holding  // what each member has of the bucket
-	queries   []uint64                      // IDs of the queries
-	done      func(before, after *ring.Topology, err error)
+	manager  *Manager
+	id       uint64
+	change   ring.Change    // has only Bucket if another coordinator began it
+	closed   *ring.Topology // topology that closes the bucket; nil before that
+	isFenced bool           // deleted keys may have been purged
+	done     func(before, after *ring.Topology, err error)
+
+	// The current round.
+	isThorough bool                                // deleted keys can be purged, and so are skipped
+	purges     bool                                // the members purge them
+	deadline   time.Duration                       // for the members' responses
+	queriedAt  map[ring.NodeID]time.Duration       // when each member was last queried
+	counts     map[ring.NodeID]replica.BucketCount // sums of the steps that each has reported
+	responses  map[ring.NodeID]wire.Holding        // of the members that have finished
+	queries    map[uint64]ring.Partition           // where the step of each query begins, by its ID
 }
 
 const (
@@ -55,7 +67,8 @@ func (tm *Manager) changeBucket(change ring.Change, deadline time.Duration,
 func (tm *Manager) openBucket(name string) {
 	b := &bucketOp{manager: tm, id: tm.env.NewID(), change: ring.Change{Bucket: name},
 		closed: tm.env.Topology, deadline: tm.env.Now.Since + bucketTime,
-		done: func(*ring.Topology, *ring.Topology, error) {}}
+		isFenced: ring.HasNewFeatures(tm.env.Level()), // the earlier operation may have purged
+		done:     func(*ring.Topology, *ring.Topology, error) {}}
 	b.begin(tm.env)
 }
 
@@ -63,13 +76,18 @@ func (tm *Manager) openBucket(name string) {
 // the topology.
 func (b *bucketOp) begin(e *env.Env) {
 	b.queriedAt = make(map[ring.NodeID]time.Duration)
+	b.counts = make(map[ring.NodeID]replica.BucketCount)
 	b.responses = make(map[ring.NodeID]wire.Holding)
+	b.queries = make(map[uint64]ring.Partition)
+	// While rebalancing is paused, an operator may be taking checkpoints of one member after
+	// another, and relies on the grace period of tombstones.
+	b.isThorough = ring.HasNewFeatures(e.Level()) && !e.Topology.Paused
 	b.manager.rebalancer.isChangingBucket = true
 	e.Begin(b.id, b)
 	b.Wake(e)
 }
 
-// Wake queries the members that have not responded. It ends the phase when all have, or as soon as
+// Wake queries the members that have not responded. It ends the round when all have, or as soon as
 // one is unreachable or late.
 func (b *bucketOp) Wake(e *env.Env) {
 	awaitsResponse := false
@@ -95,8 +113,8 @@ func (b *bucketOp) Wake(e *env.Env) {
 	e.WakeAt(b.id, e.Now.Since+bucketPoll)
 }
 
-// query asks a member for its data in the bucket. A member responds only after it has stored the
-// topology that closes the bucket.
+// query asks a member for the next step through its data in the bucket. A member responds only
+// after it has stored the topology that closes the bucket.
 func (b *bucketOp) query(e *env.Env, node ring.NodeID) {
 	epoch := uint64(0)
 	if b.closed != nil {
@@ -106,20 +124,22 @@ func (b *bucketOp) query(e *env.Env, node ring.NodeID) {
 		return
 	}
 
+	q := bucketQuery{Change: ring.Change{Do: ring.Holding, Bucket: b.change.Bucket},
+		IsThorough: b.isThorough, From: b.counts[node].Next, Purges: b.purges}
 	id := e.NewID()
 	b.queriedAt[node] = e.Now.Since
-	b.queries = append(b.queries, id)
+	b.queries[id] = q.From
 	e.Begin(id, b)
 	if node == e.Self {
-		e.Do(replica.CountKeys(b.change.Bucket, func(h wire.Holding) {
-			if e.Ops[id] == b { // else the phase has ended
-				b.responses[e.Self] = h
+		e.Do(replica.CountKeys(q.step(epoch), func(c replica.BucketCount) {
+			if e.Ops[id] == b { // else the round has ended
+				b.counted(e, e.Self, id, c)
 			}
 		}))
 		return
 	}
 
-	change, err := json.Marshal(ring.Change{Do: ring.Holding, Bucket: b.change.Bucket})
+	change, err := json.Marshal(q)
 	if err != nil {
 		panic(err) // all fields can be encoded
 	}
@@ -133,54 +153,129 @@ func (b *bucketOp) query(e *env.Env, node ring.NodeID) {
 
 // Forwarded records a member's response. A member that has not yet stored the topology is queried
 // again.
-func (b *bucketOp) Forwarded(_ *env.Env, from ring.NodeID, m *env.Message) {
-	var h wire.Holding
+func (b *bucketOp) Forwarded(e *env.Env, from ring.NodeID, m *env.Message) {
+	var c replica.BucketCount
 	body, err := wire.DecodeResponse(m.Body)
 	if err == nil {
-		err = json.Unmarshal(body, &h)
+		err = json.Unmarshal(body, &c)
 	}
 	if _, isBehind := errors.AsType[*wire.EpochError](err); isBehind {
 		delete(b.queriedAt, from)
 		return
 	}
 	if err != nil {
-		h.Fault = err.Error()
+		c.Fault = err.Error()
 	}
-	b.responses[from] = h
+	b.counted(e, from, m.ID, c)
 }
 
-// evaluate proceeds to the next phase if the bucket is empty. Otherwise the bucket keeps its old
-// policy.
-func (b *bucketOp) evaluate(e *env.Env) {
-	for _, id := range append(b.queries, b.id) {
-		e.End(id)
+// counted records the result of a step. A member's walk ends early if it has found an obstacle.
+func (b *bucketOp) counted(e *env.Env, node ring.NodeID, query uint64, c replica.BucketCount) {
+	before := b.counts[node]
+	if _, hasEnded := b.responses[node]; hasEnded || b.queries[query] != before.Next {
+		return // the query was repeated, and has had a response
 	}
 
-	b.queries = nil
+	c.Deletions += before.Deletions
+	if c.Next == 0 || b.isObstacle(c.Holding) {
+		b.responses[node] = c.Holding
+		return
+	}
+	b.counts[node] = c
+	b.deadline = max(b.deadline, e.Now.Since+bucketTime)
+	b.query(e, node)
+}
+
+// isObstacle reports whether what a member holds prevents the change.
+func (b *bucketOp) isObstacle(h wire.Holding) bool {
+	if b.isThorough {
+		h.Deletions = 0
+	}
+	return h != wire.Holding{}
+}
+
+func (b *bucketOp) hasDeletions() bool {
+	for _, h := range b.responses {
+		if h.Deletions > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// evaluate proceeds to the next round if the bucket has no values. Otherwise the bucket keeps its
+// old policy.
+func (b *bucketOp) evaluate(e *env.Env) {
+	for id := range b.queries {
+		e.End(id)
+	}
+	e.End(b.id)
+
 	b.manager.rebalancer.isChangingBucket = false
 	// The users may have changed during the queries, so the caller is authorized again.
 	fault := cmp.Or(b.manager.users.authorize(b.change.Caller, e.Topology), b.fault(e))
 	switch {
+	case b.closed != nil && fault == nil && b.hasDeletions():
+		b.purge(e)
+
 	case b.closed != nil:
-		// The second round of queries, on the closed bucket, has ended.
+		// The last round, on the closed bucket, has ended.
 		b.open(e, fault)
 
 	case fault != nil:
 		b.done(nil, nil, fault)
 
 	default:
-		// The first round has found the bucket empty. Close it, and query the members again.
+		// The first round has found no values. Close the bucket, and query the members again.
 		b.manager.proposeChange(b.change, e.Now.Since+proposalTimeout,
 			func(before, after *ring.Topology, err error) {
 				if err != nil {
 					b.done(before, after, err)
 					return
 				}
-				b.closed = after
-				b.deadline = e.Now.Since + bucketTime
-				b.begin(e)
+				b.beginClosed(e, after, false)
 			})
 	}
+}
+
+// beginClosed begins a round on the bucket that the topology t closes.
+func (b *bucketOp) beginClosed(e *env.Env, t *ring.Topology, purges bool) {
+	b.closed = t
+	b.purges = purges
+	b.deadline = e.Now.Since + bucketTime
+	b.begin(e)
+}
+
+// purge proposes the fence, and then has the members purge the deleted keys.
+func (b *bucketOp) purge(e *env.Env) {
+	// A member purges only in the epoch of the fence. If there has been no other, a further round
+	// would fare no better.
+	if b.purges && e.Topology.Version == b.closed.Version {
+		b.open(e, &ring.ChangeError{Reason: "deleted keys of the bucket have not been purged; " +
+			"try again"})
+		return
+	}
+
+	b.isFenced = true
+	fence := func(v register.Value) (register.Value, error) {
+		t, err := replica.DecodeTopology(v)
+		if err == nil && v.Version != b.closed.Version {
+			err = errConcurrentChange // the bucket may have been open in between
+		}
+		if err == nil {
+			v.Data = t.Fenced().AppendTo(nil)
+		}
+		return v, err
+	}
+
+	b.manager.Propose(e.Now.Since+proposalTimeout, fence, func(v register.Value, err error) {
+		after, decodeErr := replica.DecodeTopology(v)
+		if err == nil && decodeErr == nil {
+			b.beginClosed(e, after, true)
+		} else {
+			b.conclude(e, v, err, nil)
+		}
+	})
 }
 
 // fault returns an error that names the members that have data in the bucket or have not responded,
@@ -197,13 +292,19 @@ func (b *bucketOp) fault(e *env.Env) error {
 			reasons = append(reasons, fmt.Sprintf("%s is down", m.ID))
 		case !hasResponded && e.Now.Since >= b.deadline:
 			reasons = append(reasons, fmt.Sprintf("%s does not respond", m.ID))
-		case hasResponded && h != wire.Holding{}:
+		case hasResponded && b.isObstacle(h):
+			if b.isThorough {
+				h.Deletions = 0
+			}
 			reasons = append(reasons, fmt.Sprintf("%s %v", m.ID, h))
 		}
 	}
 
 	if len(reasons) == 0 {
 		return nil
+	}
+	if e.Topology.Paused && b.hasDeletions() && ring.HasNewFeatures(e.Level()) {
+		reasons = append(reasons, "to have deleted keys purged at once, run: kvd node resume")
 	}
 	return &ring.ChangeError{Reason: "a bucket can be changed to or from linearizable only while " +
 		"it is empty and all nodes are up; " + strings.Join(reasons, "; ")}
@@ -220,63 +321,44 @@ func (b *bucketOp) open(e *env.Env, fault error) {
 		if err == nil && fault == nil && v.Version != base.Version {
 			err = errConcurrentChange // the bucket may have been open in between
 		}
-		if err == nil {
-			v.Data = t.Reopened(name, fault == nil).AppendTo(nil)
+		if err != nil {
+			return v, err
 		}
-		return v, err
+
+		next := t.Reopened(name, fault == nil)
+		if b.isFenced && next != t {
+			next.FenceAll()
+		}
+		v.Data = next.AppendTo(nil)
+		return v, nil
 	}
 
 	b.manager.Propose(e.Now.Since+proposalTimeout, reopen, func(v register.Value, err error) {
-		after, decodeErr := replica.DecodeTopology(v)
-		switch {
-		case decodeErr != nil:
-			err = decodeErr
-
-		case err == errConcurrentChange && after.Rules().Rule(name).Changes():
-			// In a later topology, the bucket is still changing its policy, and so is closed. It
-			// must be found empty again.
-			b.closed = after
-			b.deadline = e.Now.Since + bucketTime
-			b.begin(e)
-			return
-
-		case err == nil || err == errConcurrentChange:
-			// This node or another one has reopened the bucket. Its policy decides the result.
-			err = fault
-			if after.Rules().Rule(name).Policy.String() == b.change.Rule {
-				err = nil
-			} else if fault == nil {
-				err = &ring.ChangeError{Reason: "the bucket was changed concurrently by another " +
-					"request"}
-			}
-		}
-		b.done(base, after, err)
+		b.conclude(e, v, err, fault)
 	})
 }
 
-// holdingOp reports this node's data in a bucket to another node or a client.
-type holdingOp struct {
-	id   uint64
-	from env.Origin
-}
+// conclude handles the result of the last proposal. fault is why the bucket was to keep its policy.
+func (b *bucketOp) conclude(e *env.Env, v register.Value, err, fault error) {
+	after, decodeErr := replica.DecodeTopology(v)
+	switch {
+	case decodeErr != nil:
+		err = decodeErr
 
-// Wake implements env.Operation. A holdingOp ends when its Work completes.
-func (*holdingOp) Wake(*env.Env) {}
-
-// startHolding serves the query of a bucketOp: it counts what this node holds of the named bucket.
-// It rejects the query until the node has stored op.Epoch, the epoch that closes the bucket,
-// because the bucket could otherwise accept writes again after a restart.
-func (tm *Manager) startHolding(from env.Origin, op *wire.Op, name string) {
-	if op.Epoch > tm.env.Stored {
-		tm.env.Reject(from, &wire.EpochError{Have: op.Epoch, Want: tm.env.Stored})
+	case err == errConcurrentChange && after.Rules().Rule(b.change.Bucket).Changes():
+		// In a later topology, the bucket is still changing its policy, and so is closed. It must
+		// be found empty again.
+		b.beginClosed(e, after, false)
 		return
-	}
-	h := &holdingOp{tm.env.NewID(), from}
-	tm.env.Begin(h.id, h)
-	tm.env.Do(replica.CountKeys(name, func(held wire.Holding) {
-		if tm.env.Ops[h.id] == h {
-			tm.env.End(h.id)
-			tm.env.RespondJSON(h.from, held)
+
+	case err == nil || err == errConcurrentChange:
+		// This node or another one has reopened the bucket. Its policy decides the result.
+		err = fault
+		if after.Rules().Rule(b.change.Bucket).Policy.String() == b.change.Rule {
+			err = nil
+		} else if fault == nil {
+			err = &ring.ChangeError{Reason: "the bucket was changed concurrently by another request"}
 		}
-	}))
+	}
+	b.done(b.closed, after, err)
 }

@@ -1,0 +1,188 @@
+package topology_test
+
+import (
+	"bytes"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/cas"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/sim"
+	"kvd/replication/ring"
+	"kvd/replication/version"
+	"kvd/replication/wire"
+)
+
+func mustSet(t *testing.T, s *sim.Cluster, rules ...version.Policy) {
+	t.Helper()
+	for _, rule := range rules {
+		if err := s.SetBucket(s.Nodes[0], rule); err != nil {
+			t.Fatalf("to %v: %v", rule, err)
+		}
+		s.RunFor(time.Second)
+	}
+}
+
+func mustCall(t *testing.T, s *sim.Cluster, n *sim.Node, op *wire.Op) {
+	t.Helper()
+	if _, err := s.Call(n, op); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func putOf(key string) *wire.Op {
+	return &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte("v")}
+}
+
+func deleteOf(key string) *wire.Op {
+	return &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Tombstone: true}
+}
+
+func wantNowhere(t *testing.T, s *sim.Cluster, keys ...string) {
+	t.Helper()
+	for _, n := range s.Nodes {
+		for _, key := range keys {
+			if n.Has(key) {
+				t.Errorf("%s stores %s", n.ID, key)
+			}
+		}
+	}
+	if s.Failure != "" {
+		t.Error(s.Failure)
+	}
+}
+
+func TestEmptiedBucketChangesItsRuleAtOnce(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	s := sim.ChangingCluster(t, 4, 3)
+	var last cas.At
+	for _, rule := range []version.Policy{version.Linearizable, version.LastWriterWins, version.Linearizable,
+		version.KeepSiblings, version.Linearizable, version.KeepSiblings} {
+		mustCall(t, s, s.Nodes[1], putOf("b/deleted"))
+		s.RunFor(100 * time.Millisecond)
+		owners, _ := s.Owners("b/deleted")
+		key := []byte("b/deleted")
+		if rec, ok := cas.RecordOf(owners[0].Disk.Live.Object(ring.PartitionOf(key), key)); ok {
+			if rec.Version <= last {
+				t.Errorf("the version %v follows %v", rec.Version, last)
+			}
+			last = rec.Version
+		}
+		mustCall(t, s, s.Nodes[2], deleteOf("b/deleted"))
+		if err := s.PutFor(s.Nodes[1], "b/expired", time.Second); err != nil {
+			t.Fatal(err)
+		}
+		if s.SetBucket(s.Nodes[0], rule) == nil {
+			t.Fatalf("to %v: a value that has yet to expire is no obstacle", rule)
+		}
+		s.RunFor(2 * time.Second)
+		mustSet(t, s, rule)
+		wantNowhere(t, s, "b/deleted", "b/expired")
+	}
+}
+
+// The tombstones of the other replicas must stay until the repair.
+func TestMissedDeletePreventsPurge(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	s := sim.ChangingCluster(t, 3, 3)
+	for _, n := range s.Nodes {
+		n.Core.Env.Off.Hints, n.Core.Env.Off.Trees = true, true
+	}
+	mustCall(t, s, s.Nodes[0], putOf("b/k"))
+	s.RunFor(time.Second)
+	s.Net.Cut(s.Nodes[0].Name, s.Nodes[2].Name)
+	mustCall(t, s, s.Nodes[0], deleteOf("b/k"))
+	s.Net.Heal()
+	err := s.SetBucket(s.Nodes[0], version.Linearizable)
+	if err == nil || !strings.Contains(err.Error(), s.Nodes[2].Name+" has keys") {
+		t.Errorf("the change: %v", err)
+	}
+	if got, err := s.Get(s.Nodes[2], "b/k", ring.All); err != nil || len(got.Values) > 0 {
+		t.Errorf("the deleted key has %q, %v", got.Values, err)
+	}
+	mustSet(t, s, version.Linearizable) // the read has repaired the replica
+}
+
+// The message of a put arrives when the bucket has its first rule again. Its coordinator still waits for it.
+func TestDelayedWriteDoesNotOutlivePurge(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	s := sim.ChangingCluster(t, 3, 3)
+	from, to := s.Nodes[0], s.Nodes[2]
+	var delayed []byte
+	s.OnSend = func(n *sim.Node, message []byte) {
+		if n == to && bytes.Contains(message, []byte("b/key")) {
+			delayed = bytes.Clone(message)
+		}
+	}
+	s.Net.Cut(from.Name, to.Name)
+	put := putOf("b/key")
+	put.Level = ring.All
+	s.Send(from, put, 20*time.Second, func([]byte) {})
+	s.RunFor(10 * time.Millisecond)
+	s.Net.Heal()
+	s.OnSend = nil
+
+	mustCall(t, s, s.Nodes[1], deleteOf("b/key"))
+	mustSet(t, s, version.Linearizable, version.KeepSiblings)
+	to.Deliver(env.Event{Kind: env.EventMessage, From: from.ID, Message: delayed})
+	s.RunFor(time.Minute)
+	wantNowhere(t, s, "b/key")
+}
+
+func TestCrashDuringPurgeBringsNoKeyBack(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	for step := 0; step < 60; step += testform.Size(7, 5, 1) {
+		s := sim.ChangingCluster(t, 4, 3)
+		from, to := version.KeepSiblings, version.Linearizable
+		if step%2 == 1 {
+			from, to = to, from
+			mustSet(t, s, from)
+		}
+		var keys []string
+		for i := range 6 {
+			keys = append(keys, fmt.Sprint("b/", i))
+			mustCall(t, s, s.Nodes[1], putOf(keys[i]))
+			mustCall(t, s, s.Nodes[1], deleteOf(keys[i]))
+		}
+		s.RunFor(time.Second)
+
+		victim := s.Nodes[step%4]
+		s.Net.After(time.Duration(step)*2*time.Millisecond, func() {
+			victim.Crash()
+			s.Net.After(time.Duration(1+step%3*10)*time.Second, victim.Start)
+		})
+		_ = s.SetBucket(s.Nodes[(step+1)%4], to) // the crash may prevent it
+		s.RunFor(time.Minute)
+		for _, key := range keys {
+			if got, err := s.Get(s.Nodes[0], key, ring.Quorum); err != nil || len(got.Values) > 0 {
+				t.Errorf("step %d: %s has %q, %v", step, key, got.Values, err)
+			}
+		}
+		mustSet(t, s, to)
+		wantNowhere(t, s, keys...)
+	}
+}
+
+func TestPausedClusterKeepsItsTombstones(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	s := sim.ChangingCluster(t, 3, 3)
+	mustCall(t, s, s.Nodes[0], deleteOf("b/k"))
+	if err := s.ChangeMembers(s.Nodes[0], ring.Change{Do: ring.Pause}); err != nil {
+		t.Fatal(err)
+	}
+	if err := s.SetBucket(s.Nodes[0], version.Linearizable); err == nil || !strings.Contains(err.Error(), "kvd node resume") {
+		t.Errorf("the change: %v", err)
+	}
+	if err := s.ChangeMembers(s.Nodes[0], ring.Change{Do: ring.Resume}); err != nil {
+		t.Fatal(err)
+	}
+	mustSet(t, s, version.Linearizable)
+}
