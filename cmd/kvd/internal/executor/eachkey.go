@@ -51,12 +51,13 @@ type eachKey struct {
 	dry         *dryRun            // nil except in check
 	readOptions client.ReadOptions // of fetch
 
-	isOffline  bool   // a read fails with errNeedsRead
-	isOneKey   bool   // an access to a second key fails with frontend.ErrSeveralKeys
-	first      *entry // the first key that was accessed
-	hasWritten bool   // the store has accepted a write
-	hasPeeked  bool   // keys were read with Peek, so a conflict makes all reads outdated
-	isNarrowed bool   // the window has divided a step
+	isOffline      bool   // a read fails with errNeedsRead
+	isOneKey       bool   // an access to a second key fails with frontend.ErrSeveralKeys
+	first          *entry // the first key that was accessed
+	refusesRewrite bool   // see frontend.Options.IsDefaultBucket
+	hasWritten     bool   // the store has accepted a write
+	hasPeeked      bool   // keys were read with Peek, so a conflict makes all reads outdated
+	isNarrowed     bool   // the window has divided a step
 }
 
 // errNeedsRead ends an offline run of a command that needs a read.
@@ -72,7 +73,7 @@ func (x *Executor) newEachKey(ctx context.Context, needs frontend.TxnOptions) *e
 // init resets t and makes it offline. It keeps the embedded txn, whose buffers may be reused.
 func (t *eachKey) init(ctx context.Context, x *Executor, needs frontend.TxnOptions) {
 	*t = eachKey{txn: t.txn, parent: ctx, ctx: ctx, needs: needs, window: x.window, isOffline: true,
-		isOneKey: needs.Atomicity == frontend.AtomicityRequired}
+		isOneKey: needs.Atomicity == frontend.AtomicityRequired, refusesRewrite: x.isDefaultBucket}
 	t.source = t
 	t.store = x.store
 }
@@ -203,6 +204,12 @@ func (t *eachKey) checkSizes() error {
 func (t *eachKey) isStandalone() bool {
 	_, err := t.store.Ring(t.ctx)
 	return errors.Is(err, client.ErrNoCluster)
+}
+
+// hasNewFeatures reports false only if the cluster is known to behave like version 1.2.
+func (t *eachKey) hasNewFeatures() bool {
+	r, err := t.store.Ring(t.ctx)
+	return err != nil || ring.HasNewFeatures(r.Level)
 }
 
 // admit implements source. It enforces isOneKey.
@@ -545,6 +552,9 @@ func (t *eachKey) send(k *entry) (err error) {
 			// Only the expiry changes. Writing the value back could undo a write or a delete.
 			read := client.Values{All: [][]byte{k.next.Value}, Context: seen}
 			w, err = t.store.ExpireRead(t.ctx, k.key, read, o)
+		case isBlind && k.isRead && t.refusesRewrite && t.hasNewFeatures():
+			// The put depends on the read, so it would undo a write or a delete in between.
+			return client.ErrNotLinearizable
 		case isBlind:
 			w, err = t.store.Put(t.ctx, k.key, k.next.Value, o)
 		default:

@@ -23,6 +23,16 @@ func PartlyApplied(cause error) error {
 		cause.Error())
 }
 
+// CommandErrorText is ErrorText for the Redis and memcached front ends. Their clients cannot choose
+// the bucket of a key, so the advice of the store on ErrNotLinearizable would not help them.
+func CommandErrorText(err error) string {
+	if errors.Is(err, client.ErrNotLinearizable) {
+		return ErrorText(client.ErrNotLinearizable) + "; to convert the bucket of this front end, " +
+			"which is atomic by default, see: kvd bucket set --help"
+	}
+	return ErrorText(err)
+}
+
 // ErrorText returns the message of an error of the store without package prefixes. A few errors
 // keep theirs, because released clients compare the text.
 func ErrorText(err error) string {

@@ -95,5 +95,5 @@ func formatError(err error) string {
 		return "SERVER_ERROR timed out"
 	}
 
-	return "SERVER_ERROR " + oneLine.Replace(frontend.ErrorText(err))
+	return "SERVER_ERROR " + oneLine.Replace(frontend.CommandErrorText(err))
 }

@@ -111,7 +111,7 @@ func codeOf(err error) string {
 
 // messageOf returns the message of an error of the store, without an error code.
 func messageOf(err error) string {
-	return strings.ReplaceAll(frontend.ErrorText(err), context.DeadlineExceeded.Error(),
+	return strings.ReplaceAll(frontend.CommandErrorText(err), context.DeadlineExceeded.Error(),
 		"timed out")
 }
 
