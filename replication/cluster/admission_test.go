@@ -10,6 +10,7 @@ import (
 	"kvd/cmd/kvprove/testnode"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
@@ -57,6 +58,7 @@ func TestAdmit(t *testing.T) {
 func FuzzPeerClaim(f *testing.F) {
 	f.Add(peerClaim{cluster: 1, disk: 2, generation: 3, version: 4, restored: true}.encode())
 	f.Add(peerClaim{sightings: []replica.Sighting{{Disk: 1, Position: 2}}}.encode())
+	f.Add(peerClaim{restored: true, backup: env.Backup{Moment: 5, Parts: 3}}.encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if p := decodeClaim(b); p != nil && !reflect.DeepEqual(decodeClaim(p.encode()), p) {
 			t.Errorf("%+v changes when it is encoded", p)

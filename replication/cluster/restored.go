@@ -42,16 +42,19 @@ const (
 	randomIncarnations = 1 << 16
 )
 
-// incarnationMillis returns the time from which the node derives its incarnation. The clock
-// normally keeps a copy from repeating one. If it is behind, the copy would take the successor of
-// last, as the original or another copy may have done, and a causal context from one of those would
-// cover its writes. It then takes a random incarnation.
+// incarnationMillis returns the time from which the node derives its incarnation. If a copy
+// repeated one, a causal context from before the restore would cover its writes, and they would
+// vanish. The clock normally prevents that. If it is behind, every copy would take the successor of
+// last, so the choice is then random.
 func (d *diskOrigin) incarnationMillis(last uint32) int64 {
-	safe := int64(last) + incarnationLead
-	if !d.isFirstStart || (d.now.Unix() > safe && d.now.After(d.Taken)) {
+	used := max(int64(last), d.Taken.Unix())
+	switch {
+	case !d.isFirstStart:
 		return d.now.UnixMilli()
+	case d.now.Unix() > used:
+		return 1000 * (d.now.Unix() + incarnationLead)
 	}
-	return 1000 * (max(safe, d.Taken.Unix()) + int64(d.random%randomIncarnations))
+	return 1000 * (used + incarnationLead + int64(d.random%randomIncarnations))
 }
 
 // backup returns the backup from which the disk was restored, if any.
