@@ -24,8 +24,9 @@ type membership struct {
 	log      *slog.Logger
 	onChange func([]ring.Member) // Options.Members; may be nil
 
-	gone        chan error    // see Gone
-	loggedLevel atomic.Uint64 // the feature level; see logLevelRise
+	gone         chan error    // see Gone
+	loggedLevel  atomic.Uint64 // the feature level; see logLevelRise
+	loggedLosses atomic.Int64  // see logLosses
 
 	mu        sync.Mutex
 	published []ring.Member // the list that the transport was last given
@@ -57,6 +58,7 @@ func (ms *membership) Gone() <-chan error { return ms.gone }
 // stop.
 func (ms *membership) followMembers() {
 	ms.logLevelRise()
+	ms.logLosses()
 	switch m, isMember := ms.replica.Placement().Member(ms.self); {
 	case !isMember && !ms.isDeclaredDead():
 		ms.signalGone(nil)
@@ -93,6 +95,20 @@ func (ms *membership) logLevelRise() {
 	if level > before {
 		ms.log.Info("the feature level was raised; versions without it can no longer "+
 			"be members", "from", before, "to", level)
+	}
+}
+
+// logLosses tells the operator when further partitions are lost, and when none is any longer.
+func (ms *membership) logLosses() {
+	ms.core.Mutex.Lock()
+	n := int64(ms.core.Env.Losses.Count())
+	before := ms.loggedLosses.Swap(n)
+	ms.core.Mutex.Unlock()
+	if n > before {
+		ms.log.Error("rejecting requests for some partitions", "partitions", n, "reason",
+			wire.ErrLossNotAccepted)
+	} else if n == 0 && before > 0 {
+		ms.log.Info("no partition waits for the acceptance of a loss any longer")
 	}
 }
 

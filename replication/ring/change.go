@@ -35,6 +35,8 @@ const (
 	Convert  Verb = "grow"    // convert a standalone node to Node, a cluster's first member
 	// Configure changes cluster-wide settings.
 	Configure Verb = "configure"
+	// AcceptLoss lets the partitions in Topology.Losses serve the data that remains.
+	AcceptLoss Verb = "accept-loss"
 	// Recover forces a new topology after a majority of the voters is lost. It bypasses the voters,
 	// so [Topology.Recover] applies it instead of [Topology.With].
 	Recover Verb = "recover"
@@ -76,6 +78,10 @@ type Change struct {
 	// Level is the highest feature level that the joining node supports (Join, Replace).
 	Level uint64 `json:"level,omitempty"`
 
+	// VersionBound is the highest version of a linearizable key that the proposing node knows of.
+	// That node sets it, for a change that accepts a loss.
+	VersionBound uint64 `json:"-"`
+
 	// Caller must be an administrator among the users of the topology on which the change commits.
 	// The node that receives the change sets it.
 	Caller *access.Caller `json:"caller,omitempty"`
@@ -107,7 +113,7 @@ func (t *Topology) With(c Change) (*Topology, error) {
 		Replace: (*Topology).replace, Set: (*Topology).set, Replicas: (*Topology).setReplicas,
 		Pause: (*Topology).pause, Resume: (*Topology).pause, Abort: (*Topology).abort,
 		Buckets: (*Topology).setRules, Bucket: (*Topology).setRule,
-		Configure: (*Topology).configure,
+		Configure: (*Topology).configure, AcceptLoss: (*Topology).acceptLoss,
 	}
 
 	apply := verbs[c.Do]
@@ -143,14 +149,18 @@ func (t *Topology) With(c Change) (*Topology, error) {
 	return next, nil
 }
 
-// basis returns a nonzero hash of the inputs of a plan: the replication factor, and the ID, zone,
-// weight and state of each member. It excludes Parts, so a plan stays valid while moves progress.
+// basis returns a nonzero hash of the inputs of a plan: the replication factor, the losses, and the
+// ID, zone, weight and state of each member. It excludes Parts, so a plan stays valid while moves
+// progress.
 func (t *Topology) basis() uint64 {
 	b := binary.AppendUvarint(nil, uint64(t.Replicas))
 	for _, m := range t.Members {
 		b = fields.AppendField(b, []byte(m.ID))
 		b = fields.AppendField(b, []byte(m.Zone))
 		b = append(binary.AppendUvarint(b, uint64(m.Weight)), byte(m.State))
+	}
+	if t.Losses.Count() > 0 {
+		b = t.Losses.appendTo(b)
 	}
 	return max(xxhash.Sum64(b), 1)
 }

@@ -15,7 +15,7 @@ func (t *Topology) drain(c Change) error {
 		m.State = Draining
 		return nil
 	}
-	return t.decommission(m, Draining, false, "")
+	return t.decommission(m, Draining, Change{})
 }
 
 func (t *Topology) remove(c Change) error {
@@ -24,11 +24,12 @@ func (t *Topology) remove(c Change) error {
 	case err != nil:
 		return err
 	case c.Dead:
-		return t.decommission(m, Lost, c.AcceptLoss, "")
+		c.By = "" // only a Replace has a successor
+		return t.decommission(m, Lost, c)
 	case m.State == Leaving || m.State == Lost: // its removal is already in progress
 		return nil
 	}
-	return t.decommission(m, Leaving, false, "")
+	return t.decommission(m, Leaving, Change{})
 }
 
 // replace gives the partitions of c.Node to c.By, which must hold no data and joins if it is not a
@@ -69,9 +70,9 @@ func (t *Topology) replace(c Change) error {
 	by.State = Full
 	by.Weight = old.Weight
 	if c.Dead || old.State == Lost {
-		return t.decommission(old, Lost, c.AcceptLoss, c.By)
+		return t.decommission(old, Lost, c)
 	}
-	return t.decommission(old, Leaving, false, c.By)
+	return t.decommission(old, Leaving, c)
 }
 
 // holds reports whether a node has, or may have, data of any partition: as an owner (From), as a
@@ -86,12 +87,12 @@ func (t *Topology) holds(id NodeID) bool {
 }
 
 // decommission puts m into the given state and plans the moves of its partitions to other members.
-// If the argument by names a member, that member inherits them. A joining member is removed
+// If c.By names a member, that member inherits them. A joining member is removed
 // immediately.
 //
 // If m is declared dead, a partition may lose a majority of its replicas, and with them
-// acknowledged writes. That is refused unless acceptLoss is set.
-func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, by NodeID) error {
+// acknowledged writes. That is refused unless c.AcceptLoss is set.
+func (t *Topology) decommission(m *Member, state MemberState, c Change) error {
 	if m.State == Joining { // it never held data
 		id := m.ID
 		t.Members = slices.DeleteFunc(t.Members, func(m Member) bool { return m.ID == id })
@@ -111,26 +112,17 @@ func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, b
 		return refusef("without %s only %d of %d replicas can be placed; add another node first, "+
 			"or lower the replication factor with kvd node replicas",
 			m.ID, replicasAfter, replicasBefore)
-	case t.countMajorityLost() > lostBefore && !acceptLoss:
+	case t.countMajorityLost() > lostBefore && !c.AcceptLoss:
 		return refusef("without %s a majority of the replicas of %d partitions is lost, "+
 			"including writes that no other node has. Bring one of the lost nodes back, or "+
 			"accept the loss", m.ID, t.countMajorityLost()) // wire value
 	case t.countMajorityLost() > lostBefore:
+		if err := t.continueAfterLoss(c.VersionBound); err != nil {
+			return err
+		}
 		t.noteLoss() // tells the watchers of change feeds; see LastLoss
 	}
 
 	t.cancelInvalidMoves()
-	return t.replan(m.ID, by)
-}
-
-// countMajorityLost returns the number of partitions in which a majority of the owners was declared
-// dead.
-func (t *Topology) countMajorityLost() (n int) {
-	for part := range t.Parts {
-		owners := t.Parts[part].Readers()
-		if atLeast(owners, t.isLost, majority(owners)) {
-			n++
-		}
-	}
-	return n
+	return t.replan(m.ID, c.By)
 }

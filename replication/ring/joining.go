@@ -57,7 +57,7 @@ func (t *Topology) join(c Change) error {
 			c.Node, m.Addr, c.Addr)
 	}
 
-	t.setDisk(m, c.Disk)
+	t.setDisk(m, Disk{ID: c.Disk, IsCatchingUp: c.Empty})
 	if err := m.setAddresses(c); err != nil {
 		return err
 	}

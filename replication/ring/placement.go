@@ -55,6 +55,9 @@ type Member struct {
 	// has returned with its data or with a replacement disk; see disks.go.
 	State MemberState
 	Disk  uint64
+	// IsCatchingUp is set from when the topology records a replacement disk until that disk has the
+	// data of the other replicas; see losses.go.
+	IsCatchingUp bool
 }
 
 // Placement maps each partition to its owners, which are the members that store its replicas. The

@@ -16,8 +16,8 @@ type Plan struct {
 	// Fragile counts the partitions for which one more node failure during the move would block
 	// QUORUM writes.
 	Fragile int `json:"fragile,omitempty"`
-	// Lost counts the partitions that had a majority of their replicas on dead nodes, and may have
-	// lost writes.
+	// Lost counts the partitions that had a majority of their replicas on dead nodes or lost disks,
+	// and may have lost writes.
 	Lost int `json:"lost,omitempty"`
 	// FewerReplicas and FewerVoters are set if the change lowers these numbers. FewerZones is set
 	// if it leaves the replicas of some partitions in fewer zones.
@@ -79,6 +79,12 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 		if usesZones && after.isCrowded(o) {
 			p.Crowded++
 		}
+		isAccepted := before.Losses.Has(int(part)) && !after.Losses.Has(int(part))
+		wasLost := before.isMajorityLost(before.Parts[part].Readers())
+		if isAccepted || (after.isMajorityLost(o.Readers()) && !wasLost) {
+			p.Lost++
+		}
+
 		// Skip a partition that does not move, or whose move was planned before this change. Since
 		// is the epoch in which its Ownership last changed.
 		if o.Phase == Rest || o.Since == before.Parts[part].Since {
@@ -103,9 +109,6 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 
 		if after.isFragile(o) {
 			p.Fragile++
-		}
-		if atLeast(o.From, after.isLost, majority(o.From)) {
-			p.Lost++
 		}
 	}
 

@@ -18,6 +18,9 @@ type Recovery struct {
 	Disk       func(NodeID) uint64 // returns the current disk ID of each other member
 	AcceptLoss bool                // allow losing a majority of a partition's replicas
 	Basis      uint64              // see Change.Basis
+	// CatchingUp lists the members whose disks have Disk.IsCatchingUp.
+	CatchingUp   []NodeID
+	VersionBound uint64 // see Change.VersionBound
 }
 
 // Recover returns the first topology of a new generation (Topology.Generation). An operator forces
@@ -26,15 +29,25 @@ type Recovery struct {
 // Surviving voters of the old generation may still choose further topologies, so the generations
 // must stay separate. Nodes of different generations do not communicate, and a node switches to a
 // new generation only if that includes everything that the node knows; see [Topology.Follows].
+//
+// A recovery accepts the loss of the disks that were replaced by empty ones. Only a loss that
+// results from r.Dead needs r.AcceptLoss.
 func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	if err := t.checkBasis(r.Basis); err != nil {
 		return nil, err
 	}
 
 	next := t.next()
-	lostBefore := t.countMajorityLost()
 	next.Generation = r.Generation
 	next.Fork = Fork{t.Generation, t.Version}
+
+	next.setDisks(func(id NodeID) Disk {
+		if t.isLost(id) || slices.Contains(r.Dead, id) {
+			return Disk{}
+		}
+		return Disk{ID: r.Disk(id), IsCatchingUp: slices.Contains(r.CatchingUp, id)}
+	})
+	lostBefore := next.countMajorityLost()
 
 	var names []string
 	for _, id := range r.Dead {
@@ -51,12 +64,11 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 		return m.State == Lost && t.Members[at].State == Joining // it never held data
 	})
 
-	for i := range next.Members {
-		if m := &next.Members[i]; m.State != Lost {
-			m.Disk = r.Disk(m.ID)
+	if next.Losses.Count() > 0 || next.countMajorityLost() > lostBefore {
+		if err := next.continueAfterLoss(r.VersionBound); err != nil {
+			return nil, err
 		}
 	}
-
 	if len(r.Dead) == 0 {
 		return next, nil
 	}

@@ -7,8 +7,8 @@ import (
 
 // VersionsAbove is the setting for a number that all new versions of linearizable keys exceed. It
 // is set when a mirror, a cluster that copies another, is promoted to take its place, so that
-// clients do not see versions decrease. It only increases: a change to a lower value, or a removal,
-// has no effect.
+// clients do not see versions decrease. Accepting a loss raises it too. It only increases: a change
+// to a lower value, or a removal, has no effect.
 const VersionsAbove = "versions-above"
 
 // A JSON number represents integers exactly up to 2^53. maxVersionsAbove leaves half of that range

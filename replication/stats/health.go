@@ -27,13 +27,17 @@ type NodeHealth struct {
 	// Tombstones is zero until the node has counted them.
 	Tombstones Tombstones `json:"tombstones,omitzero"`
 
+	// Losses counts the partitions of the cluster that have lost a majority of their replicas, and
+	// whose keys fail until an operator accepts that.
+	Losses int `json:"losses,omitempty"`
 	// LostPartitions counts the partitions whose only replica was on a disk that this node has
-	// lost. It is reported until the node restarts.
+	// lost. It is reported until the node restarts, and only below the feature level of Losses.
 	LostPartitions int `json:"lost_partitions,omitempty"`
 
 	// VoteLost is set when the topology names this node as a voter, but with another disk.
 	VoteLost bool `json:"vote_lost,omitempty"`
-	// VotersChanging is set while the cluster has not yet agreed on the voters it should have.
+	// VotersChanging is set while the cluster has not yet agreed on the voters it should have,
+	// or has yet to record that this node's new disk is complete.
 	VotersChanging bool `json:"voters_changing,omitempty"`
 	// DiskIsCopy is set when the node runs on a restored or copied disk that its peers reject.
 	DiskIsCopy bool `json:"disk_is_copy,omitempty"`

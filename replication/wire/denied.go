@@ -17,6 +17,12 @@ var (
 	ErrDenied = access.ErrDenied
 )
 
+// ErrLossNotAccepted refuses a request for a partition that may have lost acknowledged writes.
+// Nothing was executed, and repeating the request does not help until an operator has acted.
+var ErrLossNotAccepted = errors.New("a majority of the partition's replicas lost their disks; " +
+	"to continue with the data that remains, run kvd node accept-loss, or kvd node recover if " +
+	"most voters are lost too")
+
 // refusals lists the prefixes that distinguish these errors in the text of a StatusFailed. They
 // have no status of their own, because released clients take an unknown status for a corrupt
 // response, and would report a refused write as having an unknown outcome.
@@ -26,10 +32,10 @@ var refusals = []struct {
 }{
 	{"unauthenticated: ", ErrUnauthenticated}, // wire value
 	{"forbidden: ", ErrDenied},                // wire value
+	{"data loss: ", ErrLossNotAccepted},       // wire value
 }
 
-// appendRefusal appends the response for an error of package access. It returns false for any other
-// error.
+// appendRefusal appends the response for one of these errors. It returns false for any other.
 func appendRefusal(dst []byte, err error) ([]byte, bool) {
 	if errors.Is(err, access.ErrStale) { // clients retry this status on another node
 		return AppendText(dst, StatusDraining, err), true

@@ -83,8 +83,8 @@ var (
 // sentinel error for the response status, if there is one: kv.ErrDiskFull, kv.ErrReadOnly,
 // kv.ErrSuspended, kv.ErrClosed, ErrDraining, ErrInDoubt, ErrOverloaded, ErrTooManySiblings,
 // ErrBadRequest, ErrClock, ErrNotLinearizable, ErrNoNumber, ErrOverflow, ErrFuture,
-// ErrCrossTag, ErrTxnTooLarge, ErrTxnUnsupported, ErrUnauthenticated, ErrDenied or
-// context.DeadlineExceeded.
+// ErrCrossTag, ErrTxnTooLarge, ErrTxnUnsupported, ErrUnauthenticated, ErrDenied,
+// ErrLossNotAccepted or context.DeadlineExceeded.
 type RemoteError struct {
 	Text     string
 	Sentinel error

@@ -41,7 +41,8 @@ func (c *Core) tickHealth() {
 		return
 	}
 	h.nextCheck = c.Env.Now.Since + healthCheckInterval
-	if c.Env.Ready && !c.Env.StartedEmpty && !c.isJoining() && !c.hasLostVote() {
+	if c.Env.Ready && !c.Env.StartedEmpty && !c.Env.HasNewDisk() && !c.isJoining() &&
+		!c.hasLostVote() {
 		progress, _ := c.catchUp()
 		h.wasComplete = progress.Missing == 0
 	}
@@ -51,13 +52,19 @@ func (c *Core) tickHealth() {
 func (c *Core) Health() stats.NodeHealth {
 	progress, canProgress := c.catchUp()
 	progress.Keys, progress.ExpectedKeys = c.Repair.CatchUp.KeyProgress()
-	h := stats.NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.Env.Ready,
-		CatchUp: progress, VoteLost: c.hasLostVote(),
-		DiskIsCopy:     c.Env.IsReplaced(c.Env.Self, c.Env.Config.Disk, c.Env.StartedEmpty),
-		LostPartitions: c.Topology.Incarnation.LostPartitions,
-		LowDiskSpace:   c.Env.Replica.DiskState().LacksSpace(),
-		Tombstones:     c.Repair.TombstoneGC.Report(),
-		BuildingTrees:  c.Repair.AntiEntropy.IsBuilding()}
+	// Until the topology records that a new disk has caught up, the loss of another counts as the
+	// loss of both.
+	isUnrecorded := c.Env.HasNewDisk() && progress.Missing == 0
+	h := stats.NodeHealth{NotReady: c.whyNotReady(canProgress, isUnrecorded),
+		Starting: !c.Env.Ready, CatchUp: progress, VoteLost: c.hasLostVote(),
+		DiskIsCopy:    c.Env.IsReplaced(c.Env.Self, c.Env.Config.Disk, c.Env.StartedEmpty),
+		Losses:        c.Env.Losses.Count(),
+		LowDiskSpace:  c.Env.Replica.DiskState().LacksSpace(),
+		Tombstones:    c.Repair.TombstoneGC.Report(),
+		BuildingTrees: c.Repair.AntiEntropy.IsBuilding()}
+	if !ring.HasNewFeatures(c.Env.Level()) {
+		h.LostPartitions = c.Topology.Incarnation.LostPartitions
+	}
 	h.MixedBackups, h.BackupRemedy = c.Env.MixedBackups(nil)
 
 	for _, m := range c.Env.Place.Members {
@@ -79,7 +86,7 @@ func (c *Core) Health() stats.NodeHealth {
 	h.StreamStatus = c.Topology.Reports.ExplainStreams()
 	// Known is the latest chosen topology. In version 1, the bootstrap has not yet recorded the
 	// disks of the voters. Before holds the previous voters while a change of voters is unfinished.
-	h.VotersChanging = c.Env.Known.Version == 1 || len(c.Env.Known.Before) > 0
+	h.VotersChanging = c.Env.Known.Version == 1 || len(c.Env.Known.Before) > 0 || isUnrecorded
 	if c.Topology.Rebalancer.Coordinator() == c.Env.Self {
 		h.VotersChanging = h.VotersChanging || c.Topology.Rebalancer.WantedVoters() != nil
 		h.StuckMoves = c.stuckMoves()
@@ -90,7 +97,7 @@ func (c *Core) Health() stats.NodeHealth {
 // whyNotReady returns NodeHealth.NotReady. isReceiving is the result canProgress of catchUp: the
 // node lacks data that running nodes can supply. A join delays readiness for at most
 // Config.FreshWait after the start, which is 10 s by default.
-func (c *Core) whyNotReady(isReceiving bool) string {
+func (c *Core) whyNotReady(isReceiving, isUnrecorded bool) string {
 	switch {
 	case c.Env.Replica.StallError() != nil:
 		return "its disk is stalled"
@@ -110,6 +117,8 @@ func (c *Core) whyNotReady(isReceiving bool) string {
 		return "catching up"
 	case c.hasLostVote() && c.canRegainVote():
 		return "its new disk has no topology vote yet"
+	case isUnrecorded && c.canRegainVote():
+		return "the topology does not record its new disk as complete yet"
 	}
 
 	return ""
@@ -159,6 +168,9 @@ func (c *Core) catchUp() (p stats.CatchUp, canProgress bool) {
 		}
 
 		canProgress = canProgress || !c.areUnavailable(separateSources)
+		if !c.health.isCopy { // an unconfirmed source may wait for an operator
+			separateSources = c.Repair.CatchUp.Needed(part)
+		}
 		switch {
 		case len(separateSources) > 0 || abstains || !isOwner:
 			p.Missing++

@@ -242,11 +242,8 @@ func TestLossOfTheOnlyReplicaIsReported(t *testing.T) {
 	s.ReplaceDisk(wiped)
 	s.RunFor(5 * time.Second)
 	for _, n := range s.Nodes {
-		want := 0
-		if n == wiped {
-			want = len(n.Core.Env.Place.Owned(n.ID))
-		}
-		if got := n.Core.Health().LostPartitions; got != want {
+		want := len(n.Core.Env.Place.Owned(wiped.ID))
+		if got := n.Core.Health().Losses; got != want {
 			t.Errorf("%s reports %d lost partitions, want %d", n.ID, got, want)
 		}
 	}

@@ -166,7 +166,7 @@ func (l *leaderOp) beginRound(e *env.Env) {
 	// If this cluster was the target of a mirror and has taken over from its source, all new
 	// versions must exceed those of the source, which the setting VersionsAbove bounds. A version
 	// is a position within a round, so it suffices to begin a later round than the one that
-	// contains that bound.
+	// contains that bound. The same goes for the versions on lost disks.
 	mirrored := cas.At(e.Topology.Settings.VersionsAbove()).Round()
 	l.leader.Begin(max(e.Replica.PromisedRound(l.part), mirrored))
 }

@@ -45,6 +45,15 @@ func (r *casOp) fail(e *env.Env) {
 	r.respond(e, wire.AppendOpWriteError(nil, &wire.UnavailableError{Need: need}))
 }
 
+// failForLoss fails a request for a partition whose loss no operator has accepted.
+func (r *casOp) failForLoss(e *env.Env) {
+	if r.isInDoubt {
+		r.fail(e)
+		return
+	}
+	r.respond(e, wire.AppendOpWriteError(nil, wire.ErrLossNotAccepted))
+}
+
 // outcomeHeadBytes is the buffer capacity for a response to a read or a write, without the value.
 const outcomeHeadBytes = 48
 

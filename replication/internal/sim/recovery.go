@@ -32,6 +32,31 @@ func (s *Cluster) Recover(n *Node, change ring.Change) (topology.RecoveryResult,
 	return r, err
 }
 
+// AcceptLoss does what an operator does who accepts every loss: it asks a running node to accept
+// it, or forces a recovery if the lost disks were a majority of the voters. It does nothing if no
+// running node knows of a loss. A recovery needs all members that were not declared dead.
+func (s *Cluster) AcceptLoss() error {
+	for _, n := range s.Nodes {
+		if !n.Up || n.Paused || n.Lost || n.Core.Env.Losses.Count() == 0 {
+			continue
+		}
+		var present []register.Voter
+		for _, other := range s.Nodes {
+			present = append(present, register.Voter{Node: other.ID, Disk: other.Disk.Number})
+		}
+		if !n.Core.Env.Known.CanChange(present) {
+			_, err := s.Recover(n, ring.Change{})
+			return err
+		}
+
+		s.RunAtMost(10*time.Second, func() bool {
+			return !n.Up || n.Core.Env.Losses == n.Core.Env.Topology.Losses
+		})
+		return s.ChangeMembers(n, ring.Change{Do: ring.AcceptLoss})
+	}
+	return nil
+}
+
 // LoseVoters crashes the given number of voters, and wipes their disks unless comeBack is set. It
 // returns their IDs and the remaining nodes.
 func (s *Cluster) LoseVoters(lost int, comeBack bool) (dead []ring.NodeID, left []*Node) {

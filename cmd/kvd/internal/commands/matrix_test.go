@@ -72,6 +72,7 @@ var nodeCommands = []struct {
 	{"node settings backup=off", administrators, 0},
 	{"node set n1 --weight 2 --yes", administrators, 0},
 	{"node replicas 2 --yes", administrators, 2},
+	{"node accept-loss --yes", administrators, 0},
 	{"node pause", administrators, 0},
 	{"node resume", administrators, 0},
 	{"node abort --yes", administrators, 2},

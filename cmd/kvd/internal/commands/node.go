@@ -38,7 +38,7 @@ See docs/operations.md for the procedures.`,
 		nodeDrainCommand(env), nodeRemoveCommand(env), nodeReplaceCommand(env), nodeSetCommand(env),
 		nodeReplicasCommand(env), nodeBucketsCommand(env), nodePauseCommand(env),
 		nodeResumeCommand(env), nodeAbortCommand(env), nodeRecoverCommand(env),
-		nodeSettingsCommand(env), nodeDecommissionCommand(env))
+		nodeAcceptLossCommand(env), nodeSettingsCommand(env), nodeDecommissionCommand(env))
 	return cmd
 }
 
@@ -77,9 +77,9 @@ If the node is permanently lost, add --dead. The other members then rebuild its
 partitions from the remaining replicas. A node that was declared dead can rejoin
 only with an empty data directory.
 
-If a majority of a partition's replicas are on dead nodes, writes that reached
-only those nodes are lost. Such a change is rejected unless you add
---accept-loss.`,
+If a majority of a partition's replicas are on dead nodes, or on new disks that
+have not caught up, writes that reached only those nodes are lost. Such a change
+is rejected unless you add --accept-loss.`,
 		Example: "  kvd node remove n4\n  kvd node remove n4 --dead",
 		Args:    cli.ExactArgs(1, "a node"),
 	}, func(args []string) (ring.Change, error) {
@@ -220,6 +220,25 @@ conversion. The node remains standalone.`,
 	}, func([]string) (ring.Change, error) { return ring.Change{Do: ring.Abort}, nil })
 }
 
+func nodeAcceptLossCommand(env *cli.Env) *cobra.Command {
+	return changeCommand(env, &cobra.Command{
+		Use:   "accept-loss",
+		Short: "Serve partitions again that have lost a majority of their replicas",
+		Long: `If a majority of a partition's replicas lose their disks, acknowledged writes may
+be gone. Requests for its keys then fail, unless they are sloppy or for a cache,
+and "kvd health" reports the number of such partitions.
+
+This command lets them serve the data that remains. Keys may be missing or have
+older values, and deleted keys may return. Versions of linearizable keys skip
+ahead, so that none is issued twice.
+
+If the lost disks were also a majority of the voters, run "kvd node recover"
+instead, which accepts the loss too.`,
+		Example: "  kvd node accept-loss --dry-run\n  kvd node accept-loss",
+		Args:    cli.NoArgs,
+	}, func([]string) (ring.Change, error) { return ring.Change{Do: ring.AcceptLoss}, nil })
+}
+
 // changeCommand completes cmd as a topology change: it shows the plan, asks for confirmation and
 // applies the change.
 func changeCommand(env *cli.Env, cmd *cobra.Command,
@@ -264,6 +283,10 @@ func applyChange(ctx context.Context, env *cli.Env, client *client.ClusterClient
 		return env.PrintJSON(before.Plan)
 	}
 
+	if c.Do == ring.AcceptLoss && before.Plan.Lost == 0 && env.Output != cli.OutputJSON {
+		_, err = fmt.Fprintln(env.Stdout, "there is no loss to accept")
+		return err
+	}
 	if env.Output != cli.OutputJSON {
 		if err := showPlan(env, &c, &before, rateOf(ctx, env, client, &before)); err != nil {
 			return err

@@ -68,7 +68,7 @@ func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 	plan := m.Plan
 	if plan.Lost > 0 {
 		all = append(all, fmt.Sprintf("DATA LOSS: a majority of the replicas of %s are on dead "+
-			"nodes. Writes that reached only those nodes are lost.",
+			"nodes or lost disks. Writes that reached only those nodes are lost.",
 			display.Plural(plan.Lost, "partition")))
 	}
 
@@ -147,6 +147,8 @@ func outcomeOf(c *ring.Change, m *wire.ClusterMembers) string {
 		return fmt.Sprintf("set the replication factor to %d%s", m.Replicas, follow)
 	case ring.Buckets:
 		return fmt.Sprintf("set the bucket rules to %q", m.Buckets)
+	case ring.AcceptLoss:
+		return "accepted the loss; the partitions serve the data that remains"
 	case ring.Pause:
 		return "paused rebalancing; to resume it, run: kvd node resume"
 	case ring.Resume:

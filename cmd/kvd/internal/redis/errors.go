@@ -72,6 +72,7 @@ var codes = []struct {
 	{client.ErrReadOnly, "MISCONF"},
 	{client.ErrSuspended, "MISCONF"},
 	{client.ErrOverloaded, codeTryAgain},
+	{wire.ErrLossNotAccepted, codeClusterDown},
 	{client.ErrClock, codeTryAgain},
 	{lsm.ErrTierAway, codeTryAgain},
 	{context.DeadlineExceeded, codeTryAgain},

@@ -38,6 +38,9 @@ func (s *Node) Issues(now time.Time) []Issue {
 	if s.Health != nil {
 		v := clusterFromGossip(s, now)
 		all = slices.Concat(all, catchUpIssues(s.name(), s.Health, v.isUp), v.clockIssues())
+		if s.Health.Losses > 0 {
+			all = append(all, lossIssue(s.Health.Losses, "the command that kvd health names"))
+		}
 	}
 	if s.Engine.Damaged > 0 {
 		all = append(all, s.corruptionIssue(Warning, "run kvd health for advice"))

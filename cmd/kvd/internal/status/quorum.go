@@ -1,6 +1,7 @@
 package status
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -8,6 +9,7 @@ import (
 
 	"kvd/cmd/kvd/internal/display"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // replicaTest reports whether a node is usable as a replica of a partition.
@@ -36,11 +38,46 @@ func (v *Cluster) withoutQuorum(works replicaTest) (partitions int, names string
 	return partitions, strings.Join(slices.Sorted(maps.Keys(failing)), ", ")
 }
 
+// losses returns the number of partitions whose loss no operator has accepted. A member that has
+// yet to learn of a loss reports fewer.
+func (v *Cluster) losses() (n int) {
+	for _, m := range v.Ring.Members {
+		if h := v.Health(m.ID); h != nil {
+			n = max(n, h.Losses)
+		}
+	}
+	return n
+}
+
+// lossIssues reports those partitions.
+func (v *Cluster) lossIssues() []Issue {
+	if v.losses() == 0 {
+		return nil
+	}
+	command := "kvd node accept-loss"
+	if n, _, newDisk := v.voters(); n > 0 && 2*len(newDisk) >= n {
+		command = "kvd node recover"
+	}
+	return []Issue{lossIssue(v.losses(), command)}
+}
+
+func lossIssue(partitions int, command string) Issue {
+	return Issue{Critical, "", fmt.Sprintf("a majority of the replicas of %s lost their disks, so "+
+		"acknowledged writes may be gone, and requests for their keys fail unless they are sloppy "+
+		"or for a cache", display.Plural(partitions, "partition")),
+		"to continue with the data that remains, run " + command}
+}
+
 // quorumIssues reports the first cause, if any, for which some partitions lack a quorum.
 func (v *Cluster) quorumIssues() []Issue {
 	// whole adapts a test of a whole node, whose result is the same for every partition.
 	whole := func(works func(ring.NodeID) bool) replicaTest {
 		return func(id ring.NodeID, _ ring.Partition) bool { return works(id) }
+	}
+	// The replicas of a lost partition do not count either, but waiting does not help them.
+	hasLosses := v.losses() > 0
+	countsOrIsLost := func(id ring.NodeID, part ring.Partition) bool {
+		return hasLosses || v.countsInQuorum(id, part)
 	}
 	for _, x := range []struct {
 		works    replicaTest
@@ -53,7 +90,7 @@ func (v *Cluster) quorumIssues() []Issue {
 			"may fail", "fix the issue reported for each of these nodes"},
 		{v.reachesQuorum(), "too many replicas of %s cannot reach each other (%s), so quorum " +
 			"requests fail", checkNetwork},
-		{v.countsInQuorum, "too many replicas of %s are catching up or unavailable (%s), so " +
+		{countsOrIsLost, "too many replicas of %s are catching up or unavailable (%s), so " +
 			"quorum requests may fail", "restart any node that is down, then wait"},
 	} {
 		if n, names := v.withoutQuorum(x.works); n > 0 {
@@ -116,7 +153,8 @@ func (v *Cluster) probeIssues() (all []Issue) {
 		}
 	}
 	for _, m := range v.Ring.Members {
-		if err := v.Probes[m.ID]; err != nil && v.isUp(m.ID) && !v.isStalled(m.ID) {
+		if err := v.Probes[m.ID]; err != nil && v.isUp(m.ID) && !v.isStalled(m.ID) &&
+			!errors.Is(err, wire.ErrLossNotAccepted) { // lossIssues reports that
 			all = append(all, Issue{severity, string(m.ID), fmt.Sprintf("a quorum read through %s "+
 				"failed (%s)", m.ID, display.Escape(err.Error())), "check its log and kvd status"})
 		}

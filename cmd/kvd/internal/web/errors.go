@@ -51,6 +51,7 @@ var statuses = []struct {
 	{client.ErrBadRequest, http.StatusBadRequest},
 	{client.ErrTooManySiblings, http.StatusConflict},
 	{client.ErrDiskFull, http.StatusInsufficientStorage},
+	{wire.ErrLossNotAccepted, http.StatusServiceUnavailable},
 	{client.ErrClock, http.StatusServiceUnavailable},
 	{client.ErrOverloaded, http.StatusServiceUnavailable},
 	{budget.ErrTooLarge, http.StatusRequestEntityTooLarge},

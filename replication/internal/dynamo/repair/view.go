@@ -24,15 +24,25 @@ func (s *Services) CatchingUp() (parts, sloppy ring.PartitionSet) {
 	}
 	// While a replica is awaited, local reads can count only if that replica is down. If no node is
 	// down, the cached set of all awaited partitions is therefore the result.
-	if len(s.CatchUp.awaited) == 0 || !slices.ContainsFunc(s.env.Place.Members, isDown) {
-		return s.CatchUp.awaitedPartitions(), s.CatchUp.awaitedPartitions()
-	}
-	for part := range s.CatchUp.awaited {
-		if !s.CatchUp.ReadsCount(part) {
-			parts.Flip(int(part))
+	cu := &s.CatchUp
+	if len(cu.awaited) == 0 || !slices.ContainsFunc(s.env.Place.Members, isDown) {
+		parts, sloppy = cu.awaitedPartitions(), cu.awaitedPartitions()
+	} else {
+		for part := range cu.awaited {
+			if !cu.ReadsCount(part) {
+				parts.Flip(int(part))
+			}
+			if !cu.SloppyReadsCount(part) {
+				sloppy.Flip(int(part))
+			}
 		}
-		if !s.CatchUp.SloppyReadsCount(part) {
-			sloppy.Flip(int(part))
+	}
+
+	for _, id := range cu.unconfirmed {
+		for _, part := range s.AntiEntropy.shared[id] {
+			if !parts.Has(int(part)) && !cu.ReadsCount(part) {
+				parts.Flip(int(part))
+			}
 		}
 	}
 	return parts, sloppy
@@ -58,7 +68,9 @@ type Proxy struct {
 func (s *Services) Proxy(e *env.Env) *Proxy { return &Proxy{e, s} }
 
 // ReadsCount is CatchUp.ReadsCount.
-func (p *Proxy) ReadsCount(part ring.Partition) bool { return !p.env.IsCatchingUp(part, false) }
+func (p *Proxy) ReadsCount(part ring.Partition) bool {
+	return !p.env.IsCatchingUp(part, false) && !p.env.HasLoss(part)
+}
 
 // SloppyReadsCount is CatchUp.SloppyReadsCount.
 func (p *Proxy) SloppyReadsCount(part ring.Partition) bool {

@@ -54,6 +54,9 @@ type Env struct {
 	// its peers and the topology records the disk, even across restarts. repair.CatchUp clears it.
 	StartedEmpty bool
 	HeardVersion uint64 // latest topology version that this node has had to ask a peer for
+	// Losses has the partitions of Topology.Losses, and those that the topology will add when it
+	// records the new disks that this node knows of. See HasLoss.
+	Losses ring.PartitionSet
 
 	backups      map[ring.NodeID]Backup // see backups.go
 	resignations map[ring.Partition]resignation

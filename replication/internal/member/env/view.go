@@ -44,6 +44,7 @@ type viewKey struct {
 	ready      bool
 	clockRound time.Duration // see Clocks.round
 	catchingUp ring.PartitionSet
+	losses     ring.PartitionSet
 	slow       verdict.Evidence
 
 	catchingUpForSloppy ring.PartitionSet
@@ -90,7 +91,7 @@ func (e *Env) Publish(r RepairState) (isNewTopology bool) {
 	e.slow = e.shared.detector.Slow(e.Now.Since)
 	key := viewKey{version: e.Known.Version, topology: e.Topology, place: e.Place,
 		rules: e.Replica.Rules(), stored: e.Stored, mark: e.Mark, ready: e.Ready,
-		clockRound: e.Clocks.round, slow: e.slow}
+		clockRound: e.Clocks.round, slow: e.slow, losses: e.Losses}
 	key.catchingUp, key.catchingUpForSloppy = r.CatchingUp()
 	key.followsDiskLoss = r.FollowsDiskLoss()
 	links, hasNewLinks := e.linksToPublish(old.links, r)
@@ -200,6 +201,7 @@ func (e *Env) Refresh() bool {
 	e.Stored = v.stored
 	e.Mark = v.mark
 	e.Ready = v.ready
+	e.Losses = v.losses
 	e.Links = v.links
 	e.Clocks.readings = v.clocks
 	e.Clocks.compared = v.compared

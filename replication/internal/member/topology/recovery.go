@@ -169,7 +169,14 @@ func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 	}
 
 	// The new topology records the disk on which each member runs now.
+	var catchingUp []ring.NodeID
+	for id, m := range o.positions {
+		if m.flags&recoveryFresh != 0 {
+			catchingUp = append(catchingUp, id)
+		}
+	}
 	after, err := e.Topology.Recover(ring.Recovery{Generation: generation, Dead: o.change.Lost,
+		CatchingUp: catchingUp, VersionBound: promisedBound(e),
 		Disk:       func(id ring.NodeID) uint64 { return o.positions[id].Disk },
 		AcceptLoss: o.change.AcceptLoss, Basis: o.change.Basis})
 	if err == nil {

@@ -123,7 +123,7 @@ func (tm *Manager) position(step recoveryStep) RecoveryMessage {
 	m := RecoveryMessage{Step: step, Fence: tm.fence, Generation: tm.env.Generation(),
 		Version: tm.env.Known.Version,
 		Epoch:   tm.env.Place.Epoch, Disk: tm.env.Config.Disk}
-	if tm.env.StartedEmpty {
+	if tm.reports.isCatchingUp() {
 		m.flags |= recoveryFresh
 	}
 	if tm.env.Stored >= tm.env.Place.Epoch {

@@ -27,12 +27,19 @@ func (tm *Manager) membersWithBound() wire.ClusterMembers {
 // that this node has promised; see wire.MemberState.VersionBound. A replica that cannot vote may
 // have lost its promises, so it has no bound, and the result is 0.
 func versionBound(e *env.Env) uint64 {
-	round := cas.At(e.Topology.Settings.VersionsAbove()).Round()
 	for part := range ring.Partition(ring.Partitions) {
 		isShared := e.Place.Owns(e.Self, part) && len(e.Place.Owners(part)) > 1
 		if isShared && !e.Replica.CanVote(part) {
 			return 0
 		}
+	}
+	return promisedBound(e)
+}
+
+// promisedBound returns the end of the highest Paxos round that this node knows of.
+func promisedBound(e *env.Env) uint64 {
+	round := cas.At(e.Topology.Settings.VersionsAbove()).Round()
+	for part := range ring.Partition(ring.Partitions) {
 		round = max(round, e.Replica.PromisedRound(part))
 	}
 	return uint64(cas.EndOf(round))
