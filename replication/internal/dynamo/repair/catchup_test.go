@@ -231,6 +231,12 @@ func TestEmptyDiskServesWithFewReplicas(t *testing.T) {
 		owners[0].Disk = s.NewDisk()
 		owners[0].Start()
 		s.RunFor(20 * time.Second)
+		if replicas == 1 { // with two, nothing is lost
+			if err := s.AcceptLoss(); err != nil {
+				t.Fatal(err)
+			}
+			s.RunFor(time.Second)
+		}
 		if failed, missed := readAndScan(s, owners[0], false); failed > 0 || replicas == 2 && missed > 0 {
 			t.Errorf("with %d replicas, %d requests fail, and %d miss the key", replicas, failed, missed)
 		}
