@@ -30,7 +30,8 @@ func (n *Node) admits(m *Node) {
 	for _, pair := range [][2]*Node{{n, m}, {m, n}} {
 		a, b := pair[0], pair[1]
 		a.admitted[b] = b.Process
-		if h := &a.Core.Topology.Histories; h.ShowsRevert(b.Core.Topology.Histories.SightingsOf(a.ID)) {
+		h := &a.Core.Topology.Histories
+		if h.ShowsRevert(b.Core.Topology.Histories.SightingsOf(a.ID)) {
 			if !a.wasReverted {
 				a.Cluster.Failf("%s takes its disk for a reverted one", a.ID)
 			}

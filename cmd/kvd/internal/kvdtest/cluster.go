@@ -51,6 +51,9 @@ type Member struct {
 	process *os.Process // nil after Wait
 }
 
+// RevertWarning is in the log of a node that takes its disk for a reverted one.
+const RevertWarning = "was reverted to an older image"
+
 // NewCluster returns a cluster without members.
 func NewCluster(t testing.TB) *Cluster {
 	t.Helper()
@@ -66,7 +69,7 @@ func NewCluster(t testing.TB) *Cluster {
 // NewStandalone returns a Cluster whose member runs as a standalone node.
 func NewStandalone(t testing.TB) *Cluster {
 	c := &Cluster{t: t, Dir: t.TempDir(),
-		Forbidden: []string{"panic: ", "DATA RACE", "fatal error: "}}
+		Forbidden: []string{"panic: ", "DATA RACE", "fatal error: ", RevertWarning}}
 	t.Cleanup(func() {
 		for _, m := range c.members {
 			m.Kill()

@@ -20,7 +20,7 @@ import (
 //
 //	'm' 'h'   position u64 | ( from u64 | to u64 )*       the history and its jumps
 //	'm' 'm'   ( node u32 | disk u64 | position u64 )*     the positions of other nodes
-//	'm' 'x'   00, or 01 | ( partition u16 )*              a Revert, and the partitions that it keeps
+//	'm' 'x'   00, or 01 | ( partition u16 )*              a Revert, with its kept partitions
 var (
 	historyKey   = []byte{MetaPrefix, 'h'}
 	sightingsKey = []byte{MetaPrefix, 'm'}

@@ -11,8 +11,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// historyPause is the least time between two writes of a history, and of the sightings.
-const historyPause = time.Second
+const (
+	// historyPause is the least time between two writes of a history, and of the sightings.
+	historyPause = time.Second
+	// maxSightings limits the disks of one peer that are remembered. An image can be that of an
+	// earlier disk, as when a node is reverted to the same snapshot twice.
+	maxSightings = 4
+)
 
 // Histories detects that this node's disk has been reverted to a snapshot.
 //
@@ -70,7 +75,7 @@ func (h *Histories) init(e *env.Env) {
 	}
 }
 
-// SightingsOf returns what this node must tell a peer that connects. There are at most two.
+// SightingsOf returns what this node must tell a peer that connects.
 func (h *Histories) SightingsOf(id ring.NodeID) []replica.Sighting {
 	number := id.Number()
 	return slices.DeleteFunc(slices.Clone(h.sightings),
@@ -123,8 +128,8 @@ func (h *Histories) advance() {
 	if h.hasJumped {
 		next.Position++
 	} else {
-		// A start after a revert repeats a lost incarnation if the clock is set back too. The random
-		// part keeps it from repeating the positions.
+		// A start after a revert repeats a lost incarnation if the clock is set back too. The
+		// random part keeps it from repeating the positions.
 		next = next.JumpTo(uint64(e.Config.Incarnation)<<32 | uint64(e.Config.Rand.Int32()))
 	}
 
@@ -161,11 +166,11 @@ func (h *Histories) sight(id ring.NodeID, disk, position uint64) {
 		return
 	}
 
-	// The recorded disk may return for as long as the topology does not name its successor.
-	m, _ := h.env.Place.Member(id)
-	h.sightings = append(slices.DeleteFunc(h.sightings, func(s replica.Sighting) bool {
-		return isSameDisk(s) || (s.Node == seen.Node && s.Disk != m.Disk)
-	}), seen)
+	h.sightings = append(slices.DeleteFunc(h.sightings, isSameDisk), seen)
+	if all := h.SightingsOf(id); len(all) > maxSightings {
+		h.sightings = slices.DeleteFunc(h.sightings,
+			func(s replica.Sighting) bool { return s == all[0] })
+	}
 	h.hasUnsaved = true
 	if isNewStart := position>>32 != before>>32; isNewStart {
 		h.peersWrite.next = 0
@@ -191,7 +196,7 @@ type historyMessage struct {
 // The steps of a historyMessage. Wire values.
 const (
 	stepAnnounce   = 1 // the sender's disk has stored a position
-	stepAsk        = 2 // a reverted node asks whether the receiver's disk is intact
+	stepQuery      = 2 // a reverted node asks whether the receiver's disk is intact
 	stepIntact     = 3 // the response of a disk that has all its data
 	stepIncomplete = 4 // that of a new, restored or reverted disk
 )
@@ -209,7 +214,8 @@ func (h *Histories) send(to ring.NodeID, m historyMessage) {
 func decodeHistoryMessage(b []byte) (m historyMessage, isValid bool) {
 	d := wire.Decode(b)
 	m = historyMessage{step: d.Byte(), disk: d.Fixed64(), position: d.Fixed64()}
-	return m, d.Reason == "" && len(d.Rest) == 0 && m.step >= stepAnnounce && m.step <= stepIncomplete
+	isKnownStep := m.step >= stepAnnounce && m.step <= stepIncomplete
+	return m, d.Reason == "" && len(d.Rest) == 0 && isKnownStep
 }
 
 func (h *Histories) message(from ring.NodeID, message *env.Message) {
@@ -218,7 +224,7 @@ func (h *Histories) message(from ring.NodeID, message *env.Message) {
 		h.env.Counts.Malformed++
 	case m.step == stepAnnounce:
 		h.sight(from, m.disk, m.position)
-	case m.step == stepAsk:
+	case m.step == stepQuery:
 		h.describeDisk(from)
 	default:
 		h.diskDescribed(from, m.step == stepIntact, message.ID)

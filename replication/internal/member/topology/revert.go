@@ -20,9 +20,9 @@ import (
 //     other partitions and takes a new disk ID; see replica.RenewReverted.
 
 const (
-	askPause = 500 * time.Millisecond
-	// askTimeout is how long a reverted node waits for further peers after the first response.
-	askTimeout = 3 * time.Second
+	queryPause = 500 * time.Millisecond
+	// queryTimeout is how long a reverted node waits for further peers after the first response.
+	queryTimeout = 3 * time.Second
 )
 
 // revert is the state of a node that knows that its disk was reverted.
@@ -32,7 +32,7 @@ type revert struct {
 	isStored  bool                 // record is durable
 	isIntact  map[ring.NodeID]bool // the responses
 	version   uint64               // the latest topology that a response has named
-	nextAsk   time.Duration
+	nextQuery time.Duration
 	waitUntil time.Duration
 }
 
@@ -56,7 +56,7 @@ func (h *Histories) revertWake() time.Duration {
 	if r.record.IsDecided {
 		return r.write.due(!r.isStored)
 	}
-	return min(r.write.due(!r.isStored), r.nextAsk)
+	return min(r.write.due(!r.isStored), r.nextQuery)
 }
 
 func (h *Histories) tickRevert() {
@@ -66,11 +66,11 @@ func (h *Histories) tickRevert() {
 		return
 	}
 
-	if !r.record.IsDecided && e.Now.Since >= r.nextAsk {
-		r.nextAsk = e.Now.Since + askPause
+	if !r.record.IsDecided && e.Now.Since >= r.nextQuery {
+		r.nextQuery = e.Now.Since + queryPause
 		for _, m := range e.Place.Members {
 			if e.Links[m.ID] != nil {
-				h.send(m.ID, historyMessage{step: stepAsk})
+				h.send(m.ID, historyMessage{step: stepQuery})
 			}
 		}
 	}
@@ -123,7 +123,8 @@ func (h *Histories) canDecide() bool {
 	}
 	isOpen := func(part ring.Partition) bool {
 		others := h.otherOwners(part)
-		hasIntact := slices.ContainsFunc(others, func(id ring.NodeID) bool { return r.isIntact[id] })
+		hasIntact := slices.ContainsFunc(others,
+			func(id ring.NodeID) bool { return r.isIntact[id] })
 		return !hasIntact && !keeps(others, r.isIntact)
 	}
 	return e.Now.Since >= r.waitUntil || !slices.ContainsFunc(e.Place.Owned(e.Self), isOpen)
@@ -149,7 +150,7 @@ func (h *Histories) diskDescribed(from ring.NodeID, isIntact bool, version uint6
 	}
 	r.isIntact[from] = isIntact
 	r.version = max(r.version, version)
-	r.waitUntil = min(r.waitUntil, e.Now.Since+askTimeout)
+	r.waitUntil = min(r.waitUntil, e.Now.Since+queryTimeout)
 	if version > e.Known.Version {
 		e.RequestTopology(from)
 	}

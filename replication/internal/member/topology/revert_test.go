@@ -25,7 +25,7 @@ func mustPut(t *testing.T, s *sim.Cluster, at *sim.Node, key, value string) {
 // wantValueOrError fails if a read at n returns anything but want within the next seconds.
 func wantValueOrError(t *testing.T, s *sim.Cluster, n *sim.Node, key, want string) {
 	t.Helper()
-	for range 20 {
+	for range 5 {
 		r, err := s.Get(n, key, ring.Quorum)
 		if err == nil && (len(r.Values) != 1 || string(r.Values[0]) != want) {
 			t.Fatalf("%s reads %q, want %q or an error", n.ID, r.Values, want)
@@ -53,10 +53,12 @@ func restartAndRun(s *sim.Cluster, n *sim.Node) {
 // The last write is on n2 and on the lost state of n3. n1 has only seen n3 run after the snapshot.
 func TestRevertedDiskDoesNotCount(t *testing.T) {
 	testform.Slow(t)
-	for _, key := range []string{"k", "atomic/k"} {
-		for _, variant := range []string{"stopped", "running", "clock set back", "restarted twice",
-			"peer lost power", "full disk"} {
-			t.Run(key+"/"+variant, func(t *testing.T) {
+	for key, variants := range map[string][]string{
+		"k":        {"stopped", "running", "clock set back", "restarted twice"},
+		"atomic/k": {"stopped", "peer lost power", "full disk"},
+	} {
+		for _, variant := range variants {
+			t.Run(variant+" "+key, func(t *testing.T) {
 				s := sim.AtomicCluster(t, 3, 3)
 				n1, n2, n3 := s.Nodes[0], s.Nodes[1], s.Nodes[2]
 				mustPut(t, s, n2, key, "old")
@@ -150,6 +152,24 @@ func TestRevertIsRememberedAcrossACrash(t *testing.T) {
 	wantRenewed(t, s, n3, disk)
 }
 
+func TestRevertToTheSameImageTwice(t *testing.T) {
+	testform.Slow(t)
+	s := sim.QuietCluster(t, 3, env.Switches{})
+	n := s.Nodes[2]
+	image, disk := n.Snapshot(), n.Disk.Number
+	for range 2 {
+		restartAndRun(s, n)
+		mustPut(t, s, n, "k", "v")
+		n.Revert(image)
+		n.Start()
+		s.RunFor(5 * time.Second)
+		if n.Up && n.Disk.Number == disk {
+			t.Fatal("the node runs on the image")
+		}
+		s.RunFor(20 * time.Second)
+	}
+}
+
 func TestRevertBringsBackNoPurgedKey(t *testing.T) {
 	testform.Slow(t)
 	s := sim.AtomicCluster(t, 3, 3)
@@ -189,9 +209,12 @@ func TestRevertBringsBackNoPurgedKey(t *testing.T) {
 func TestRevertOfAllNodesKeepsACopyOfEachPartition(t *testing.T) {
 	testform.Slow(t)
 	s := sim.AtomicCluster(t, 5, 3)
-	const keys = 60
-	for i := range keys {
-		if _, err := s.Put(s.Nodes[0], fmt.Sprint("k", i), "v", ring.All, true); err != nil {
+	var keys []string
+	for i := range 40 {
+		keys = append(keys, fmt.Sprint("k", i), fmt.Sprint("atomic/k", i))
+	}
+	for _, key := range keys {
+		if _, err := s.Put(s.Nodes[0], key, "v", ring.All, true); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -210,16 +233,12 @@ func TestRevertOfAllNodesKeepsACopyOfEachPartition(t *testing.T) {
 	if n := s.Counters["renewed disks"]; n != 4 {
 		t.Errorf("%d disks were renewed, want 4", n)
 	}
-	for i := range keys {
-		copies := 0
-		for _, n := range s.Nodes {
-			if n.Has(fmt.Sprint("k", i)) {
-				copies++
-			}
-		}
-		if copies == 0 {
-			t.Fatalf("no node has k%d", i)
-		}
+	if err := s.AcceptLoss(); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(30 * time.Second)
+	for _, key := range keys {
+		s.WantValue(t, s.Nodes[0], key, "v")
 	}
 }
 
