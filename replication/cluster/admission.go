@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"errors"
+	"fmt"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -24,8 +25,8 @@ import (
 // its previous process, which was killed.
 //
 // The peers judge this node in the same way. It refuses clients while most of them reject it
-// (admission_rejected.go), or while it appears to have bootstrapped a second cluster
-// (admission_nonmember.go). Every request checks that with checkServing, which takes no lock.
+// (admission_rejected.go), or while a former cluster claims this one
+// (dispute.go). Every request checks that with checkServing, which takes no lock.
 type admission struct {
 	self       ring.NodeID
 	core       *core.Core
@@ -33,13 +34,11 @@ type admission struct {
 	node       *node.Node
 	loop       *eventLoop
 	membership *membership
+	dispute    *dispute
 	clock      *clock
 	log        *slog.Logger
 
 	rejected atomic.Pointer[rejectedError] // if set, client requests are rejected with it
-	// second is set when a second cluster counts this node as its member. It describes the last
-	// call from that cluster.
-	second atomic.Pointer[secondClusterError]
 
 	exclusion  exclusion // under core.Mutex; how long this node has been rejected
 	rejections streaks   // of peer connections, in both directions
@@ -86,11 +85,43 @@ func (s *streaks) repeat(name, event string) (lasted time.Duration, isFirst bool
 	return now.Sub(x.first), isFirst
 }
 
+// isRunning reports whether an event that concerns a node has occurred within redialInterval.
+func (s *streaks) isRunning(name, event string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return time.Since(s.all[[2]string{name, event}].last) <= redialInterval
+}
+
+// harmlessCall is the event of a non-member whose call stops nothing.
+const harmlessCall = "harmless call"
+
+// rejectForeign is the reason for rejecting a member's name from another cluster. A wire value.
+const rejectForeign = "another cluster"
+
+// HearsNonMember reports whether a node that is no member may state its claim. Only an initial
+// member needs it. A removed node learns of its removal from the refusal of its certificate, so a
+// harmless one is heard only once in each redialInterval.
+func (a *admission) HearsNonMember(name string) bool {
+	return a.isInitialMember() && !a.rejections.isRunning(name, harmlessCall)
+}
+
+func (a *admission) isInitialMember() bool {
+	self, _ := a.replica.Placement().Member(a.self)
+	return a.dispute.record.Load().hasBootstrappedAt(self.Addr)
+}
+
+// ownClaim returns what this node states about itself. The caller holds core.Mutex.
+func (a *admission) ownClaim() peerClaim {
+	own := ownClaim(a.core.Env)
+	own.since = a.dispute.record.Load().Since
+	return own
+}
+
 // PeerClaim returns what this node states when it connects to the named peer.
 func (a *admission) PeerClaim(name string) []byte {
 	a.core.Mutex.Lock()
 	defer a.core.Mutex.Unlock()
-	claim := ownClaim(a.core.Env)
+	claim := a.ownClaim()
 	claim.sightings = a.core.Topology.Histories.SightingsOf(ring.NodeID(name))
 	return claim.encode()
 }
@@ -101,21 +132,29 @@ func (a *admission) PeerClaim(name string) []byte {
 func (a *admission) AdmitPeer(name, addr, rival string, claim []byte) (rejection string) {
 	from := caller{claim: decodeClaim(claim), addr: addr, hasRival: rival != ""}
 	a.core.Mutex.Lock()
-	own := ownClaim(a.core.Env)
+	own := a.ownClaim()
 	onRecordedDisk := a.core.Env.OnRecordedDisk()
 	m, isMember := a.core.Env.Place.Member(ring.NodeID(name))
 	from.isReached = a.core.Env.Link(m.ID).Up || addr == m.Addr
 	a.core.Mutex.Unlock()
 
-	// A non-member has no recorded disk to compare. Its call may still show that this node has
-	// bootstrapped a second cluster; see admission_nonmember.go.
-	if !isMember {
-		a.handleNonMember(name, own, from)
+	isClaim := a.isInitialMember() && isFormerMember(own, from.claim) &&
+		a.dispute.noteClaim(ring.Claim{Cluster: fmt.Sprintf("%016x", from.claim.cluster),
+			By: ring.NodeID(name), Addr: addr, Node: a.self})
+	switch {
+	case !isMember && !isClaim:
+		a.rejections.repeat(name, harmlessCall)
 		return ""
+	case !isMember:
+		// The transport closes the connection without a reason. A rejection would count against the
+		// caller, and could make the former cluster refuse its own clients.
+		return ""
+	case from.claim != nil && from.claim.cluster != own.cluster:
+		rejection = rejectForeign
+	default:
+		rejection = admit(own, onRecordedDisk, m, from)
 	}
-
-	rejection = admit(own, onRecordedDisk, m, from)
-	if rejection == "" && from.claim != nil && from.claim.cluster == own.cluster {
+	if rejection == "" && from.claim != nil {
 		rejection = a.admitBackup(m.ID, from.claim.backup)
 	}
 	if rejection == "" {

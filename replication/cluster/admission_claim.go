@@ -31,6 +31,8 @@ import (
 //
 //	moment u64 | parts u8
 //
+// With the flag 8, it then has since as a u64.
+//
 // With the flag 16, the sender's sightings of the receiver follow; see topology.Histories:
 //
 //	n u8 | n × (disk u64 | position u64)
@@ -39,6 +41,7 @@ import (
 type peerClaim struct {
 	cluster, disk       uint64
 	generation, version uint64 // of the sender's topology
+	since               uint64 // the first start on the disk, or 0; see enrollment
 	fresh               bool   // the disk started empty, and the topology may not record it yet
 	restored            bool   // the sender knows that its data was copied from another disk
 	backup              env.Backup
@@ -49,6 +52,7 @@ const (
 	claimFresh     = 1 << 0
 	claimRestored  = 1 << 1
 	claimBackup    = 1 << 2
+	claimSince     = 1 << 3
 	claimSightings = 1 << 4
 )
 
@@ -66,6 +70,10 @@ func (p peerClaim) encode() []byte {
 	if p.backup != (env.Backup{}) {
 		b[0] |= claimBackup
 		b = append(binary.LittleEndian.AppendUint64(b, uint64(p.backup.Moment)), p.backup.Parts)
+	}
+	if p.since != 0 {
+		b[0] |= claimSince
+		b = binary.LittleEndian.AppendUint64(b, p.since)
 	}
 	if len(p.sightings) > 0 {
 		b[0] |= claimSightings
@@ -85,6 +93,9 @@ func decodeClaim(b []byte) *peerClaim {
 		version: d.Fixed64(), fresh: flags&claimFresh != 0, restored: flags&claimRestored != 0}
 	if flags&claimBackup != 0 {
 		p.backup = env.Backup{Moment: int64(d.Fixed64()), Parts: d.Byte()}
+	}
+	if flags&claimSince != 0 {
+		p.since = d.Fixed64()
 	}
 	if flags&claimSightings != 0 {
 		for range d.Byte() {

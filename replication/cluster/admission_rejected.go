@@ -11,9 +11,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// A node that most of its peers reject has been declared dead or removed, or has another member
-// list or other bucket rules than they have. It would give clients a wrong ring, with which some
-// requests would succeed and others fail. It therefore rejects all client requests.
+// A node that most of its peers reject has been declared dead or removed, or belongs to another
+// cluster. It would give clients a wrong ring, with which some requests would succeed and others
+// fail. It therefore rejects all client requests.
 
 // rejectedError rejects a client request. It wraps ErrDraining, so that clients try another node.
 type rejectedError struct {
@@ -49,10 +49,13 @@ func (a *admission) checkServingWithoutDisk() error {
 	if a.core.Env.IsReverted() {
 		return env.ErrReverted
 	}
+	if err := a.dispute.check(); err != nil {
+		return err
+	}
 	if e := a.rejected.Load(); e != nil {
 		return e
 	}
-	return a.secondCluster()
+	return nil
 }
 
 // exclusion tracks how long this node has been rejected, and whether that has been logged.

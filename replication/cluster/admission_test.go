@@ -115,24 +115,6 @@ func TestOnlyThePeerItselfProvesARevert(t *testing.T) {
 	}
 }
 
-func TestSecondClusterRefusesClients(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c, _ := clusterOn(t, vfs.NewMem(), "data", 1)
-		c.AdmitPeer("n2", "host:1", "", peerClaim{cluster: c.id}.encode())
-		if err := c.admission.checkServing(); err != nil {
-			t.Errorf("after a call from a copy of its own cluster: %v", err)
-		}
-		c.AdmitPeer("n2", "host:1", "", peerClaim{cluster: c.id + 1}.encode())
-		if err := c.admission.checkServing(); !errors.Is(err, wire.ErrDraining) {
-			t.Errorf("after a call from another cluster: %v", err)
-		}
-		time.Sleep(redialInterval)
-		if err := c.admission.checkServing(); err != nil {
-			t.Errorf("when the other cluster is gone: %v", err)
-		}
-	})
-}
-
 // The connection of a killed process stays open for a while, so its successor may be rejected at
 // first. A node that stays rejected is a clone.
 func TestCloneStopsButRestartedNodeDoesNot(t *testing.T) {

@@ -46,6 +46,7 @@ type Cluster struct {
 	membership
 	invocations
 
+	dispute     dispute
 	cacheDelay  cacheDelay
 	outbox      outbox
 	localMemory *localMemory
@@ -82,6 +83,12 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 		return nil, err
 	}
 	if err := o.recordMembers(store, known, place); err != nil {
+		return nil, err
+	}
+
+	self, _ := place.Member(o.Self)
+	enrolled, err := loadEnrollment(db, lastIncarnation == 0, self, known.Version)
+	if err != nil {
 		return nil, err
 	}
 
@@ -137,6 +144,8 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 	c.core.Env.NoteBackup(o.Self, origin.backup())
 
 	c.connect(db)
+	c.dispute.record.Store(enrolled)
+	c.dispute.refresh()
 	return c, nil
 }
 
@@ -173,9 +182,13 @@ func (c *Cluster) connect(db *lsm.DB) {
 	c.localMemory = newLocalMemory(o.Node.Memory)
 
 	c.admission = admission{self: o.Self, core: c.core, replica: c.replica, node: c.node,
-		loop: &c.loop, membership: &c.membership, clock: &c.clock, log: o.Logger}
+		loop: &c.loop, membership: &c.membership, dispute: &c.dispute, clock: &c.clock,
+		log: o.Logger}
+	c.dispute = dispute{self: o.Self, db: db, membership: &c.membership, calls: &c.calls,
+		log: o.Logger, unpublished: make(chan struct{}, 1)}
 	c.membership = membership{self: o.Self, core: c.core, replica: c.replica, log: o.Logger,
-		onChange: o.Members, gone: make(chan error, 1), published: c.placement().Members}
+		dispute: &c.dispute, onChange: o.Members, gone: make(chan error, 1),
+		published: c.placement().Members}
 	c.membership.loggedLevel.Store(c.core.Env.Level())
 	c.monitor = monitor{core: c.core, guard: o.Node.Guard, log: o.Logger}
 	c.trees = treeValidity{db: db, replica: c.replica, log: o.Logger}
@@ -205,6 +218,7 @@ func (c *Cluster) Run(ctx context.Context) error {
 		}
 	})
 	wg.Go(func() { c.trees.watch(ctx) })
+	wg.Go(func() { c.dispute.run(ctx) })
 	wg.Wait()
 
 	c.loop.stop()
@@ -265,8 +279,9 @@ func (c *Cluster) health() stats.NodeHealth {
 	c.core.Mutex.Lock()
 	defer c.core.Mutex.Unlock()
 	h := c.core.Health()
-	if err := c.admission.secondCluster(); err != nil {
+	if err := c.dispute.check(); err != nil {
 		h.NotReady = err.Error()
+		h.IsClaimed = true
 	}
 	return h
 }

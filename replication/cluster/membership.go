@@ -21,6 +21,7 @@ type membership struct {
 	self     ring.NodeID
 	core     *core.Core
 	replica  *replica.Replica
+	dispute  *dispute
 	log      *slog.Logger
 	onChange func([]ring.Member) // Options.Members; may be nil
 
@@ -59,6 +60,7 @@ func (ms *membership) Gone() <-chan error { return ms.gone }
 func (ms *membership) followMembers() {
 	ms.logLevelRise()
 	ms.logLosses()
+	ms.dispute.refresh()
 	switch m, isMember := ms.replica.Placement().Member(ms.self); {
 	case !isMember && !ms.isDeclaredDead():
 		ms.signalGone(nil)

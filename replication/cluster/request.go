@@ -77,6 +77,11 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		return c.node.Call(ctx, req, dst)
 	}
 
+	if kind == wire.KindMembers {
+		if resp, isKeep := c.dispute.serveKeep(ctx, req, dst); isKeep {
+			return resp, nil
+		}
+	}
 	if err := c.checkServingFor(ctx, kind); err != nil {
 		c.node.Counters.Refused.Add(1)
 		return wire.AppendError(dst, err), nil

@@ -33,6 +33,9 @@ const (
 	Bucket   Verb = "bucket"  // set the rule of one bucket
 	Holding  Verb = "holding" // a query: count what the receiving node stores in a bucket
 	Convert  Verb = "grow"    // convert a standalone node to Node, a cluster's first member
+	// Keep dismisses the open [Claim] of a former cluster. The node that receives it turns it into
+	// a Configure.
+	Keep Verb = "keep"
 	// Configure changes cluster-wide settings.
 	Configure Verb = "configure"
 	// AcceptLoss lets the partitions in Topology.Losses serve the data that remains.

@@ -25,7 +25,7 @@ import (
 //   - Config.Cluster is "the list": the IDs and addresses of the initial members of a new cluster.
 //     Its first entry is "the first node".
 //   - Config.Join may have seeds, which are further addresses at which running members may be
-// found.
+//     found.
 //
 // A node without data polls all addresses in both settings, and joins the cluster of any member
 // that responds. Only the first node may bootstrap a new cluster, and only on evidence: every
@@ -42,8 +42,9 @@ import (
 // have agreed on version 2.
 //
 // A caller is a member of a running cluster that connects to this node as its peer, which shows
-// that the cluster exists. discoverypoll.go has the sessions and the poll, and member.go has the
-// rest of the startup (memberStartup).
+// that the cluster exists. If it calls only after the bootstrap, the new cluster stops serving; see
+// dispute.go in package cluster. discoverypoll.go has the sessions and the poll, and member.go has
+// the rest of the startup (memberStartup).
 
 const (
 	firstPollPause = 20 * time.Millisecond
@@ -53,8 +54,9 @@ const (
 )
 
 // callerWait is how long the first node listens for members that are in neither setting before it
-// bootstraps: 4 s (see bootstrap.go). Tests shorten it.
-var callerWait = formerClusterWait
+// bootstraps. It exceeds the pause between two attempts of a node to reach a member, in which a
+// second cluster would deny the keys of one that is running. Tests shorten it.
+var callerWait = 4 * time.Second
 
 // splitInitial copies the member list to s.initial. Without Join, the list also stays in s.Cluster,
 // where it overrides the recorded addresses of the members at every start. With Join, a node finds
@@ -173,13 +175,16 @@ func (c *memberStartup) discover(ctx context.Context, isFirstStart bool) error {
 	c.log.Info("this node has no data; looking for its cluster", "cluster", c.s.initial, "join",
 		c.s.Join)
 	for {
-		addr, err := c.awaitCluster(ctx, listed, isFirstStart)
+		addr, empty, err := c.awaitCluster(ctx, listed, isFirstStart)
 		if err != nil {
 			return err
 		}
-		if c.first != nil {
+		if addr == "" {
+			c.log.Info("all nodes have confirmed that they have no data; bootstrapping a cluster",
+				"nodes", len(empty))
 			c.seeds = nil
-			return nil
+			c.first, err = c.s.newTopology(listed, empty)
+			return err
 		}
 		err = c.enterThrough(ctx, addr)
 		if _, isPermanent := errors.AsType[*ConfigError](err); err == nil || isPermanent {
@@ -228,7 +233,10 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 				c.seeds = append(c.seeds, x.Addr)
 			}
 		}
-		return nil
+		if at < 0 {
+			return nil
+		}
+		return c.rememberMember(addr)
 	}
 
 	c.first, err = firstTopologyOf(r, &m)
@@ -243,13 +251,13 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 }
 
 // awaitCluster runs one session, and returns the address of a running member. If this node
-// bootstraps the cluster instead, it returns "" and stores the first topology in c.first.
+// may bootstrap the cluster instead, it returns "" and the nodes that have confirmed that.
 // isFirstStart means that no member can know this node, so that it need not wait for callers.
 func (c *memberStartup) awaitCluster(ctx context.Context, listed []ring.Member,
-	isFirstStart bool) (member string, err error) {
+	isFirstStart bool) (member string, empty map[ring.NodeID]emptyNode, err error) {
 	session, err := c.startSession(ctx)
 	if err != nil {
-		return "", err
+		return "", nil, err
 	}
 	defer func() { err = errors.Join(err, session.end()) }()
 
@@ -262,46 +270,51 @@ func (c *memberStartup) awaitCluster(ctx context.Context, listed []ring.Member,
 	// the first comes after firstPollWarning.
 	warned := began.Add(firstPollWarning - joinReminder)
 	var previous map[ring.NodeID]emptyNode
+	callers := strings.Fields(c.former)
 	for pause := firstPollPause; ; pause = min(2*pause, lastPollPause) {
 		hasListened := isFirstStart || time.Since(began) >= callerWait
-		callers := session.callers()
 		member, results := c.poll(ctx, others, slices.Concat(c.seeds, callers))
 		if member != "" {
-			return member, nil
+			return member, nil, nil
 		}
 
+		advice := discoveryAdvice
 		empty, reason := confirmEmpty(append(results, pollResult{node: session.self}))
 		switch {
+		case c.former != "":
+			reason = fmt.Errorf("the cluster of the node at %s has it as a member", c.former)
+			advice = rejoinAdvice
 		case reason != nil:
 			// A cluster may exist, so keep polling.
 		case listed[0].ID != session.self.ID:
 			reason = fmt.Errorf("%s has not bootstrapped the cluster yet", listed[0].ID)
 		case !maps.Equal(empty, previous):
 			pause = firstPollPause // the next poll can confirm this one
-		case hasListened && len(session.callers()) == len(callers):
+		case hasListened && !session.isKnown.Load():
 			// This poll has found the same sessions as the last one, and no member has called
 			// meanwhile.
-			c.log.Info("all nodes have confirmed that they have no data; bootstrapping a cluster",
-				"nodes", len(empty))
-			c.first, err = c.s.newTopology(listed, empty)
-			return "", err
+			return "", empty, nil
 		default:
 			pause = max(min(pause, callerWait-time.Since(began)), firstPollPause)
 		}
 
 		previous = empty
-		session.waiting.explain(reason, discoveryAdvice)
+		session.waiting.explain(reason, advice)
 		if reason != nil && time.Since(warned) > joinReminder {
 			warned = time.Now()
-			c.log.Warn("waiting for the cluster", "reason", reason, "to_end_the_wait",
-				discoveryAdvice)
+			c.log.Warn("waiting for the cluster", "reason", reason, "to_end_the_wait", advice)
 		}
 
 		select {
 		case <-ctx.Done():
-			return "", stoppedWaiting(ctx)
-		case addr := <-session.callWatcher.callers:
-			session.addCaller(addr)
+			return "", nil, stoppedWaiting(ctx)
+		case addr := <-session.callers:
+			if !slices.Contains(callers, addr) {
+				callers = append(callers, addr)
+			}
+			if err := c.rememberMember(addr); err != nil {
+				return "", nil, err
+			}
 		case <-time.After(pause):
 		}
 	}

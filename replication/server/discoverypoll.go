@@ -8,10 +8,14 @@ import (
 	"errors"
 	"math/rand/v2"
 	"net"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 
+	"kvd/lsm/vfs"
 	"kvd/netquic"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -52,16 +56,15 @@ func decodeEmptyNode(response []byte) (n emptyNode, err error) {
 
 // emptySession is the transport handler of a node that has no data and waits for its cluster.
 type emptySession struct {
-	callWatcher
 	self     emptyNode
 	response []byte       // to emptyQuery
 	waiting  *waiting     // handles all other requests
-	members  []string     // addresses of the members that have called
+	callers  chan string  // receives the addresses of the members that call
+	isKnown  atomic.Bool  // a cluster has this node as a member, so it confirms nothing
 	end      func() error // closes the port
 }
 
-// startSession binds the node's port and serves emptyQuery on it. The session also records the
-// members that connect to this node as their peer, which proves that a cluster exists; see callers.
+// startSession binds the node's port and serves emptyQuery on it.
 func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error) {
 	s := c.s
 	self := emptyNode{Session: rand.Uint64() | 1, ID: ring.NodeID(s.ID), Addr: s.Advertise,
@@ -72,9 +75,10 @@ func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error)
 		return nil, err
 	}
 
-	session := &emptySession{callWatcher: callWatcher{make(chan string, 1)}, self: self,
+	session := &emptySession{callers: make(chan string, 1), self: self,
 		waiting:  &waiting{s: s},
 		response: append([]byte{byte(wire.StatusOK)}, body...), end: func() error { return nil }}
+	session.isKnown.Store(c.former != "")
 	session.waiting.explain(nil, discoveryAdvice)
 	s.Listen = cmp.Or(s.Listen, s.Advertise)
 	if s.Listen == "" {
@@ -96,27 +100,58 @@ func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error)
 }
 
 func (s *emptySession) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
-	if bytes.Equal(req, emptyQuery) {
+	if bytes.Equal(req, emptyQuery) && !s.isKnown.Load() {
 		return append(dst, s.response...), nil
 	}
 	return s.waiting.Call(ctx, req, dst)
 }
 
-// callers returns the addresses of the members that have called during the session. They are kept,
-// so a member that calls once and is then silent still prevents a bootstrap.
-func (s *emptySession) callers() []string {
+var _ netquic.PeerGate = (*emptySession)(nil)
+
+// AdmitPeer reports the address of a caller, unless one is waiting already, and admits it.
+func (s *emptySession) AdmitPeer(_, addr, _ string, _ []byte) string {
+	s.isKnown.Store(true)
 	select {
-	case addr := <-s.callWatcher.callers:
-		s.addCaller(addr)
+	case s.callers <- addr:
 	default:
 	}
-	return s.members
+	return ""
 }
 
-func (s *emptySession) addCaller(addr string) {
-	if !slices.Contains(s.members, addr) {
-		s.members = append(s.members, addr)
+func (*emptySession) TryCall(_, dst []byte) ([]byte, bool) { return dst, false }
+func (*emptySession) HearsNonMember(string) bool           { return true }
+func (*emptySession) PeerClaim(string) []byte              { return nil }
+func (*emptySession) HandlePeer(string, [][]byte)          {}
+func (*emptySession) PeerUp(string)                        {}
+func (*emptySession) PeerDown(string, error)               {}
+func (*emptySession) PeerRefused(string, bool, error)      {}
+func (*emptySession) PeerRejected(string, string)          {}
+
+// rejoinMarker returns the path of the file that holds c.former. It applies only while the database
+// has no topology. Checkpoints and backups do not include it.
+func (s *settings) rejoinMarker() string { return filepath.Join(s.Dir, "rejoin") }
+
+// rememberMember stores the address of a member of the cluster that this node belongs to. The node
+// then takes part in no bootstrap, even if it restarts while that member is down.
+func (c *memberStartup) rememberMember(addr string) error {
+	if c.former != "" {
+		return nil
 	}
+	c.former = addr
+	return vfs.ReplaceFile(vfs.OS, c.s.rejoinMarker(), []byte(addr))
+}
+
+// recallMember loads what rememberMember has stored. A node without other addresses joins there.
+func (c *memberStartup) recallMember() error {
+	addr, err := os.ReadFile(c.s.rejoinMarker())
+	if errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	c.former = string(addr)
+	if c.former != "" && c.bootstrapsSingle() {
+		c.seeds = []string{c.former}
+	}
+	return err
 }
 
 // pollResult is the outcome of polling one IP address.

@@ -17,8 +17,11 @@ import (
 const (
 	discoveryAdvice = "start a member of the existing cluster, or, for a new cluster, all nodes " +
 		"of --cluster and --join"
-	joinAdvice = "start the members that are down; if most voters are lost, run on a member: kvd " +
-		"node recover; to build a new cluster instead, stop the old members and restart this node"
+	rejoinAdvice = "start the members of that cluster; " + rebuildAdvice
+	joinAdvice   = "start the members that are down; if most voters are lost, run on a member: " +
+		"kvd node recover; " + rebuildAdvice
+	rebuildAdvice = "to build a new cluster instead, stop the old members and restart this node " +
+		"on an empty data directory"
 )
 
 const waitingText = " is waiting for its cluster" // wire value

@@ -9,6 +9,9 @@ type NodeHealth struct {
 	// ready. Readiness never waits for a node that is down or for an operator, because the nodes of
 	// a cluster must be able to start in any order.
 	NotReady string `json:"not_ready,omitempty"`
+	// IsClaimed is set while the node refuses clients because a former cluster claims its own.
+	// NotReady then says what an operator can do.
+	IsClaimed bool `json:"claimed,omitempty"`
 	// Starting is set while a node with a new disk asks its peers for its previous incarnation, a
 	// number that increases with each start and is part of the IDs of its writes. It accepts no
 	// writes until then.

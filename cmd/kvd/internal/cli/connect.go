@@ -31,7 +31,7 @@ func timeoutUsage(command string) string {
 		return "with --running, time limit for connecting and for each request. The default " +
 			"shown is for connecting; the default for each request is 2m"
 	case "ls", "watch", "invite", "drain", "remove", "replace", "set", "replicas", "buckets",
-		"pause", "resume", "abort", "recover", "decommission":
+		"pause", "resume", "abort", "recover", "keep", "decommission":
 		return "how long to wait for a response"
 	case "checkpoint", "compact", "scrub", "backup":
 		return "time limit for connecting; does not limit the operation itself"

@@ -74,6 +74,7 @@ var nodeCommands = []struct {
 	{"node replicas 2 --yes", administrators, 2},
 	{"node accept-loss --yes", administrators, 0},
 	{"node pause", administrators, 0},
+	{"node keep --yes", administrators, 0},
 	{"node resume", administrators, 0},
 	{"node abort --yes", administrators, 2},
 	{"node drain n1 --yes", administrators, 2},

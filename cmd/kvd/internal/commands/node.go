@@ -38,7 +38,8 @@ See docs/operations.md for the procedures.`,
 		nodeDrainCommand(env), nodeRemoveCommand(env), nodeReplaceCommand(env), nodeSetCommand(env),
 		nodeReplicasCommand(env), nodeBucketsCommand(env), nodePauseCommand(env),
 		nodeResumeCommand(env), nodeAbortCommand(env), nodeRecoverCommand(env),
-		nodeAcceptLossCommand(env), nodeSettingsCommand(env), nodeDecommissionCommand(env))
+		nodeAcceptLossCommand(env), nodeKeepCommand(env), nodeSettingsCommand(env),
+		nodeDecommissionCommand(env))
 	return cmd
 }
 

@@ -10,6 +10,16 @@ import (
 	"kvd/replication/wire"
 )
 
+// claimIssues reports a cluster that was bootstrapped in the place of another one.
+func (v *Cluster) claimIssues() []Issue {
+	for _, m := range v.Ring.Members {
+		if h := v.Health(m.ID); h != nil && h.IsClaimed {
+			return []Issue{{Critical, "", "a former cluster claims this one", h.NotReady}}
+		}
+	}
+	return nil
+}
+
 // restoredIssues reports a cluster that was restored from copies and has not been recovered yet.
 func (v *Cluster) restoredIssues() []Issue {
 	var restored []ring.NodeID

@@ -19,6 +19,7 @@ var (
 	IdentityKey    = []byte{MetaPrefix, 'i', 'd'} // the node ID
 	PlacementKey   = []byte{MetaPrefix, 'p'}      // big-endian digest, then a description
 	IncarnationKey = []byte{MetaPrefix, 'n'}      // big-endian u32
+	EnrollmentKey  = []byte{MetaPrefix, 'y'}      // JSON
 )
 
 // ClaimStore verifies that the store belongs to self, or claims it if it has no data. It returns

@@ -32,6 +32,7 @@ import (
 //	    'w'                 the record of a clean shutdown: actor.go
 //	    'q'                 the clock of the tombstone grace period: tombstoneclock.go
 //	    'p'                 the placement, while it is that of a member list: claim.go
+//	    'y'                 how the disk has entered its cluster: dispute.go in package cluster
 //	    'f', 'b'            markers of a store that started empty: incarnation.go
 //	    'l' ...             incarnations of other nodes: incarnation.go
 //	    'h', 'm', 'x'       the detection of reverted disks: history.go

@@ -78,6 +78,7 @@ var memberCommands = map[ring.Verb]string{
 	ring.Replicas:  "node replicas",
 	ring.Pause:     "node pause",
 	ring.Resume:    "node resume",
+	ring.Keep:      "node keep",
 	ring.Abort:     "node abort",
 	ring.Convert:   "node convert",
 	ring.Configure: "node settings",

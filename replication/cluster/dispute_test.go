@@ -1,0 +1,66 @@
+package cluster
+
+import (
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/lsm/vfs"
+	"kvd/replication/internal/sim/fixture"
+	"kvd/replication/wire"
+)
+
+func TestOnlyAFormerClusterStopsANewOne(t *testing.T) {
+	for name, tc := range map[string]struct {
+		change func(*Cluster, *peerClaim)
+		stops  bool
+	}{
+		"a former cluster":          {func(*Cluster, *peerClaim) {}, true},
+		"one of an earlier version": {func(_ *Cluster, p *peerClaim) { p.since = 0 }, true},
+		"a later cluster":           {func(_ *Cluster, p *peerClaim) { p.since += 2 }, false},
+		"a retired member":          {func(c *Cluster, p *peerClaim) { p.cluster = c.id }, false},
+		"a restored copy":           {func(_ *Cluster, p *peerClaim) { p.restored = true }, false},
+		"the founder has moved": {func(c *Cluster, _ *peerClaim) {
+			c.dispute.record.Load().BootstrapAddr = "elsewhere:1"
+		}, false},
+	} {
+		for _, caller := range []string{"n2", "stranger"} {
+			c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
+			claim := peerClaim{cluster: c.id + 1, since: decodeClaim(c.PeerClaim(caller)).since - 1}
+			tc.change(c, &claim)
+			rejection := c.AdmitPeer(caller, "host:1", "", claim.encode())
+			if err := c.admission.checkServing(); errors.Is(err, wire.ErrDraining) != tc.stops {
+				t.Errorf("%s, called by %s: %v", name, caller, err)
+			}
+			if isForeign := caller == "n2" && claim.cluster != c.id; isForeign != (rejection != "") {
+				t.Errorf("%s, called by %s: the rejection is %q", name, caller, rejection)
+			}
+		}
+	}
+}
+
+// The node reaches no voter, so it has only its own record.
+func TestClaimSurvivesARestart(t *testing.T) {
+	c, db := clusterOn(t, vfs.NewMem(), "data", 3)
+	c.AdmitPeer("stranger", "host:1", "", peerClaim{cluster: c.id + 1}.encode())
+	c = newMember(t, db, Options{Placement: fixture.Placement(3, 3, 0)})
+	if c.admission.checkServing() == nil || !c.health().IsClaimed {
+		t.Error("the node has forgotten the claim")
+	}
+}
+
+// A removed node stops only once its certificate is refused.
+func TestHarmlessNonMemberIsRefusedAfterItsCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
+		c.AdmitPeer("removed", "host:1", "", peerClaim{cluster: c.id}.encode())
+		if c.HearsNonMember("removed") || !c.HearsNonMember("stranger") {
+			t.Error("want only the stranger to be heard")
+		}
+		time.Sleep(2 * redialInterval)
+		if !c.HearsNonMember("removed") {
+			t.Error("another cluster could never call under that name")
+		}
+	})
+}
