@@ -30,8 +30,9 @@ appoints new voters. All other members must be running. A node that was declared
 dead can rejoin only with an empty data directory. If the command is
 interrupted, run it again.
 
-If voters have returned with empty disks, run it without --dead. It then also
-accepts the loss of the writes that only those disks had.
+The command also accepts the loss of any disks that members have replaced, as
+"kvd node accept-loss" does. List a voter in --dead if it waits to join with an
+empty disk.
 
 Also run this command, without --dead, after restoring all nodes of a cluster
 from checkpoints or from a backup. See docs/operations.md.`,

@@ -3,6 +3,7 @@ package status
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"kvd/cmd/kvd/internal/display"
 	"kvd/replication/ring"
@@ -82,7 +83,8 @@ func (v *Cluster) voterIssues() []Issue {
 		what += fmt.Sprintf(" and %s cannot vote after a disk replacement", joinNodes(newDisk))
 	}
 	return []Issue{{Warning, "", what + ", so the topology cannot be changed",
-		"restart the voters; if they are permanently lost, use kvd node recover"}}
+		"restart the voters; if they or their disks are lost, run kvd node recover --dead " +
+			strings.ReplaceAll(joinNodes(down), " ", "") + " --accept-loss"}}
 }
 
 // voterChangeIssues reports a change of the voters in progress. Losing another disk before it

@@ -63,7 +63,7 @@ func catchUpIssues(name string, h *stats.NodeHealth,
 			return []Issue{{Warning, name, what, fmt.Sprintf("restart %s, whose data it "+
 				"needs, and do not stop or replace another node; if that data is lost, run kvd "+
 				"node remove %s --dead or, without a majority of the voters, kvd node recover "+
-				"--dead %s", joinNodes(down), down[0],
+				"--dead %s, each with --accept-loss", joinNodes(down), down[0],
 				strings.ReplaceAll(joinNodes(down), " ", ""))}}
 		}
 		return []Issue{{Warning, name, what, keepOthers}}
