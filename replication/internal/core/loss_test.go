@@ -267,7 +267,8 @@ func TestNewDiskBesideDeadMemberIsALoss(t *testing.T) {
 	s.holders[0].Crash()
 	s.missed[0].Start()
 	s.RunFor(3 * time.Second)
-	if err := s.ChangeMembers(s.missed[0], ring.Change{Do: ring.Remove, Node: s.holders[1].ID, Dead: true}); err != nil {
+	remove := ring.Change{Do: ring.Remove, Node: s.holders[1].ID, Dead: true}
+	if err := s.ChangeMembers(s.missed[0], remove); err != nil {
 		t.Fatal(err)
 	}
 	s.lose(s.holders[0])
