@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -65,6 +67,9 @@ func bucketSetCommand(env *cli.Env) *cobra.Command {
 				return env.NotInCluster()
 			}
 			m, err := b.apply(ctx, c)
+			if err != nil && ctx.Err() != nil && !b.setsSloppy && !cmd.Flags().Changed("timeout") {
+				m, err = b.awaitPurge(cmd.Context(), env, c, err)
+			}
 			if err != nil {
 				return err
 			}
@@ -134,6 +139,30 @@ func (b *bucketChange) apply(ctx context.Context, c cli.Client) (m wire.ClusterM
 			"lacks this setting; upgrade all members, and then repeat the command")
 	}
 	return m, err
+}
+
+// awaitPurge follows a change that has timed out with the error late. The cluster continues it, and
+// needs longer if it has many deleted keys to purge. awaitPurge returns late unless it succeeds.
+func (b *bucketChange) awaitPurge(ctx context.Context, env *cli.Env, c cli.Client, late error) (
+	wire.ClusterMembers, error) {
+	const pause = 250 * time.Millisecond
+	isDown := func(m wire.MemberState) bool { return m.Alive == "down" && m.State != "lost" }
+	for isFirst := true; ; isFirst = false {
+		query, cancel := env.WithTimeout(ctx)
+		m, err := c.Members(query, nil, false) // without a change, this only reads
+		cancel()
+
+		rules, _ := ring.ParseRules(m.Buckets) // the cluster has validated them
+		switch rule := rules.Rule(b.name); {
+		case err == nil && rule.String() == b.rule:
+			return m, nil
+		case err != nil || !rule.Changes() || slices.ContainsFunc(m.Members, isDown):
+			return m, late
+		case isFirst:
+			fmt.Fprintln(env.Stderr, "waiting until the deleted keys of the bucket are purged")
+		}
+		time.Sleep(pause)
+	}
 }
 
 // settings returns the settings to change, given the buckets that are sloppy now. An empty value
