@@ -186,3 +186,32 @@ func TestPausedClusterKeepsItsTombstones(t *testing.T) {
 	}
 	mustSet(t, s, version.Linearizable)
 }
+
+// The purge takes several steps, and the value lies behind more tombstones than a count reports.
+func TestValueBehindManyTombstonesPreventsPurge(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	s := sim.ChangingCluster(t, 2, 2)
+	var keys []string
+	last := ""
+	for i := range 9000 {
+		keys = append(keys, fmt.Sprint("b/", i))
+		s.Send(s.Nodes[0], deleteOf(keys[i]), time.Second, func([]byte) {})
+		if i%500 == 499 { // so quickly that no grace period ends
+			s.RunFor(50 * time.Millisecond)
+		}
+		if ring.PartitionOf([]byte(keys[i])) == ring.Partitions-1 {
+			last = keys[i]
+		}
+	}
+	mustCall(t, s, s.Nodes[0], putOf(last))
+	if err := s.SetBucket(s.Nodes[0], version.Linearizable); err == nil || !strings.Contains(err.Error(), last) {
+		t.Errorf("the change: %v", err)
+	}
+	if !s.Nodes[0].Has(keys[0]) {
+		t.Error("a tombstone was purged, although the bucket has a value")
+	}
+	mustCall(t, s, s.Nodes[0], deleteOf(last))
+	mustSet(t, s, version.Linearizable)
+	wantNowhere(t, s, keys...)
+}
