@@ -129,7 +129,11 @@ func TestDelayedWriteDoesNotOutlivePurge(t *testing.T) {
 	s.OnSend = nil
 
 	mustCall(t, s, s.Nodes[1], deleteOf("b/key"))
-	mustSet(t, s, version.Linearizable, version.KeepSiblings)
+	for _, rule := range []version.Policy{version.Linearizable, version.KeepSiblings} {
+		if err := s.SetBucket(from, rule); err != nil { // both before the coordinator checks its put again
+			t.Fatal(err)
+		}
+	}
 	to.Deliver(env.Event{Kind: env.EventMessage, From: from.ID, Message: delayed})
 	s.RunFor(time.Minute)
 	wantNowhere(t, s, "b/key")
