@@ -27,8 +27,8 @@ func PartlyApplied(cause error) error {
 // the bucket of a key, so the advice of the store on ErrNotLinearizable would not help them.
 func CommandErrorText(err error) string {
 	if errors.Is(err, client.ErrNotLinearizable) {
-		return ErrorText(client.ErrNotLinearizable) + "; to convert the bucket of this front end, " +
-			"which is atomic by default, see: kvd bucket set --help"
+		return ErrorText(client.ErrNotLinearizable) + "; to convert the bucket of this front " +
+			"end, which is atomic by default, see: kvd bucket set --help"
 	}
 	return ErrorText(err)
 }

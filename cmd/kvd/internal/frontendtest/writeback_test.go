@@ -45,7 +45,8 @@ func (s *overtakenStore) Get(ctx context.Context, key []byte, o client.ReadOptio
 	return s.Store.Get(ctx, key, o)
 }
 
-func (s *overtakenStore) GetAll(ctx context.Context, keys [][]byte, o client.ReadOptions) (all []client.Values, _ error) {
+func (s *overtakenStore) GetAll(ctx context.Context, keys [][]byte, o client.ReadOptions) (
+	all []client.Values, _ error) {
 	for _, key := range keys {
 		v, err := s.Get(ctx, key, o)
 		if err != nil {
@@ -83,8 +84,8 @@ func TestNoCommandUndoesAWriteInTheDefaultBucket(t *testing.T) {
 					v, err := s.Store.Get(t.Context(), []byte(key), client.ReadOptions{})
 					isKept := len(v.All) == min(len(s.after), 1) && (s.after == "" || string(v.All[0]) == s.after)
 					if err != nil || !isKept {
-						t.Errorf("%s => %s: %s had %q, then %q, and now has %q, %v", line, reply, key, s.before, s.after,
-							v.All, err)
+						t.Errorf("%s => %s: %s had %q, then %q, and now has %q, %v", line, reply, key, s.before,
+							s.after, v.All, err)
 					}
 				}
 				s.mu.Unlock()

@@ -182,7 +182,8 @@ func TestPausedClusterKeepsItsTombstones(t *testing.T) {
 	if err := s.ChangeMembers(s.Nodes[0], ring.Change{Do: ring.Pause}); err != nil {
 		t.Fatal(err)
 	}
-	if err := s.SetBucket(s.Nodes[0], version.Linearizable); err == nil || !strings.Contains(err.Error(), "kvd node resume") {
+	err := s.SetBucket(s.Nodes[0], version.Linearizable)
+	if err == nil || !strings.Contains(err.Error(), "kvd node resume") {
 		t.Errorf("the change: %v", err)
 	}
 	if err := s.ChangeMembers(s.Nodes[0], ring.Change{Do: ring.Resume}); err != nil {

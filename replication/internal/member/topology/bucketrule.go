@@ -357,7 +357,8 @@ func (b *bucketOp) conclude(e *env.Env, v register.Value, err, fault error) {
 		if after.Rules().Rule(b.change.Bucket).Policy.String() == b.change.Rule {
 			err = nil
 		} else if fault == nil {
-			err = &ring.ChangeError{Reason: "the bucket was changed concurrently by another request"}
+			err = &ring.ChangeError{Reason: "the bucket was changed concurrently by another " +
+				"request"}
 		}
 	}
 	b.done(b.closed, after, err)
