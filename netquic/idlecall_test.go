@@ -62,14 +62,14 @@ func TestIdleCallEndsOnlyAtASilentServer(t *testing.T) {
 			r := &holdingRelay{latency: latency}
 			c := dialRelayed(t, serve(t, h, Options{}), r)
 			deadline := time.Now().Add(time.Minute)
-			once, patient := make(chan error, 1), make(chan error, 1)
+			once, blocking := make(chan error, 1), make(chan error, 1)
 			go func() {
 				_, err := c.CallIdleOnce(t.Context(), deadline, []byte("w"), nil)
 				once <- err
 			}()
 			go func() {
 				_, err := c.CallIdle(t.Context(), deadline, []byte("w"), nil)
-				patient <- err
+				blocking <- err
 			}()
 			h.waiting.Wait()
 
@@ -100,8 +100,8 @@ func TestIdleCallEndsOnlyAtASilentServer(t *testing.T) {
 				t.Errorf("latency %v: the call still waits for a silent server", latency)
 			}
 			time.Sleep(3 * time.Second)
-			if len(patient) > 0 {
-				t.Errorf("a call without another server has ended: %v", <-patient)
+			if len(blocking) > 0 {
+				t.Errorf("a call without another server has ended: %v", <-blocking)
 			}
 		})
 	}
