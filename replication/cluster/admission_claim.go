@@ -80,7 +80,8 @@ func (p peerClaim) encode() []byte {
 		b = append(b, byte(len(p.sightings)))
 	}
 	for _, s := range p.sightings {
-		b = binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(b, s.Disk), s.Position)
+		b = binary.LittleEndian.AppendUint64(b, s.Disk)
+		b = binary.LittleEndian.AppendUint64(b, s.Position)
 	}
 	return b
 }
@@ -99,7 +100,8 @@ func decodeClaim(b []byte) *peerClaim {
 	}
 	if flags&claimSightings != 0 {
 		for range d.Byte() {
-			p.sightings = append(p.sightings, replica.Sighting{Disk: d.Fixed64(), Position: d.Fixed64()})
+			s := replica.Sighting{Disk: d.Fixed64(), Position: d.Fixed64()}
+			p.sightings = append(p.sightings, s)
 		}
 	}
 	if d.Reason != "" {
