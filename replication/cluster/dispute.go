@@ -106,10 +106,11 @@ type claimedError struct {
 }
 
 func (e *claimedError) Error() string {
-	return fmt.Sprintf("%s serves no clients, because its cluster was bootstrapped in the place "+
-		"of another one: %s. To return to that cluster and discard the data of this one, restart "+
-		"each node of this one on an empty data directory with --join %s. To keep this cluster, "+
-		"stop the members of the former one and run: kvd node keep", e.self, e.claim, e.claim.Addr)
+	return fmt.Sprintf("%s serves no clients, because its cluster was bootstrapped "+
+		"in the place of another one: "+ // wire value
+		"%s. To return to that cluster and discard the data of this one, restart each node of "+
+		"this one on an empty data directory with --join %s. To keep this cluster, stop the "+
+		"members of the former one and run: kvd node keep", e.self, e.claim, e.claim.Addr)
 }
 
 func (e *claimedError) Unwrap() error { return wire.ErrDraining }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/lsm/vfs"
+	"kvd/replication/client"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/wire"
 )
@@ -61,6 +62,24 @@ func TestHarmlessNonMemberIsRefusedAfterItsCall(t *testing.T) {
 		time.Sleep(2 * redialInterval)
 		if !c.HearsNonMember("removed") {
 			t.Error("another cluster could never call under that name")
+		}
+	})
+}
+
+// The commands of front ends were retried until their clients had given up, without an explanation.
+func TestClaimedNodeRefusesLocalClientsAtOnce(t *testing.T) {
+	c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
+	c.AdmitPeer("stranger", "host:1", "", peerClaim{cluster: c.id + 1}.encode())
+	synctest.Test(t, func(t *testing.T) {
+		here := func(string) (client.Caller, error) { return LocalCaller{c}, nil }
+		local := client.NewClusterClient([]string{"here"}, here, nil)
+		defer local.Close()
+		local.IsLocal = true
+
+		began := time.Now()
+		_, err := local.Members(t.Context(), nil, false)
+		if wire.Cause(err) != wire.ErrClaimed || time.Since(began) > time.Second {
+			t.Errorf("after %v: %v", time.Since(began), err)
 		}
 	})
 }

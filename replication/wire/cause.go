@@ -24,6 +24,8 @@ var (
 	ErrChangeLimit = errors.New("the change exceeds a limit")
 	// ErrDataLoss means that a change would lose data, and the request does not accept that.
 	ErrDataLoss = errors.New("the change would lose data")
+	// ErrClaimed means that the cluster serves nobody until an operator decides on a [ring.Claim].
+	ErrClaimed = errors.New("a former cluster claims this one")
 )
 
 // These phrases are part of the protocol, like those in causes.
@@ -51,6 +53,7 @@ var causes = []struct {
 	{ErrBadRequest, "a cluster has at most", ErrChangeLimit},          // wire value
 	{ErrBadRequest, "--max-feature-level", ErrChangeLimit},            // wire value
 	{ErrBadRequest, "accept the loss", ErrDataLoss},                   // wire value
+	{ErrDraining, "in the place of another one", ErrClaimed},          // wire value
 	{kv.ErrSuspended, "disk stalled", kv.ErrDiskStalled},              // wire value
 	{nil, "too few voters answer", ring.ErrNoMajority},                // wire value
 }
@@ -62,7 +65,7 @@ var causes = []struct {
 //   - [*MessageError], without its Kind, if the node could not decode the request
 //   - [errors.ErrUnsupported] if the node does not know the kind of the request or of the change
 //   - [ErrUnknownOption], [ErrExpiryPassed], [ErrOutdatedPlan], [ErrChangeLimit] or [ErrDataLoss]
-//   - [kv.ErrDiskStalled] or [ring.ErrNoMajority]
+//   - [ErrClaimed], [kv.ErrDiskStalled] or [ring.ErrNoMajority]
 //   - [*version.ContextError], or [*ring.LevelError] without its fields
 func Cause(err error) error {
 	remote, isRemote := errors.AsType[*RemoteError](err)
