@@ -43,6 +43,8 @@ var suites = []suite{
 		"simulated clusters with crashes, network partitions, lost disks and clock skew"},
 	{"applications", core, "^TestApplicationSimulation$", 8, 1, "fewpartitions",
 		"clients without causal contexts change nodes and retry, and read what they last wrote"},
+	{"disks", core, "^TestLostDiskSimulation$", 8, 1, "fewpartitions",
+		"after disks are lost or reverted, a read returns the last acknowledged write or an error"},
 	{"availability", core, "^TestAvailabilitySimulation$", 8, repeated, "fewpartitions",
 		"while one node is faulty, each request through another node succeeds at its first try"},
 	{"outages", dynamo + "/quorum", "^TestOutageSimulation$", 2, 1, "fewpartitions",
