@@ -362,7 +362,7 @@ func TestOtherClients(t *testing.T) {
 // linearizability.
 func TestOtherBuckets(t *testing.T) {
 	c := dial(t, serve(t, Options{Bucket: "cache"}, false))
-	refused := "SERVER_ERROR " + frontend.ErrorText(wire.NotLinearizableStandalone())
+	refused := "SERVER_ERROR " + frontend.CommandErrorText(wire.ErrNotLinearizable)
 	story(t, c, `
 		set k 1 100 1|1 => STORED
 		get k => VALUE k 1 1 | 1 | END

@@ -559,8 +559,7 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 // linearizability.
 func TestOtherBuckets(t *testing.T) {
 	c := dial(t, serve(t, Options{Bucket: "cache"}))
-	notLinearizable := "-ERR " + frontend.ErrorText(wire.ErrNotLinearizable)
-	refused := "-ERR " + frontend.ErrorText(wire.NotLinearizableStandalone())
+	refused := "-ERR " + frontend.CommandErrorText(wire.ErrNotLinearizable)
 	story(t, c, `
 		SET k v EX 100 => +OK
 		GET k => "v"
@@ -579,7 +578,7 @@ func TestOtherBuckets(t *testing.T) {
 		INCR b => `+refused+`
 		APPEND b 1 => `+refused+`
 		SET b 1 XX => `+refused+`
-		WATCH b => `+notLinearizable+`
+		WATCH b => `+refused+`
 		MULTI => +OK
 		INCR b => +QUEUED
 		EXEC => *[`+refused+`]
