@@ -302,9 +302,15 @@ func TestNewDiskHandsOverNoPartitionThatItLacks(t *testing.T) {
 	testform.Slow(t)
 	s := newLossScene(t, 5, 3, false)
 	outgoing, part := s.holders[1], ring.PartitionOf([]byte(s.plain()))
+	s.lose(outgoing)
+	s.Until(t, "its acceptor votes, without which it streams nothing", func() bool {
+		return outgoing.Replica.CanVote(part)
+	})
 	s.Net.Cut(outgoing.Name, s.holders[0].Name)
 	s.Net.Cut(s.holders[0].Name, outgoing.Name)
-	s.lose(outgoing)
+	if outgoing.Core.Repair.CatchUp.ReadsCount(part) {
+		t.Fatal("the new disk has caught up already")
+	}
 	s.RunFor(12 * time.Second)
 	if err := s.ChangeMembers(s.missed[0], ring.Change{Do: ring.Drain, Node: outgoing.ID}); err != nil {
 		t.Fatal(err)
