@@ -283,3 +283,10 @@ func TestIdleClientFollowsTheMembers(t *testing.T) {
 		}
 	}
 }
+
+// Another request discards the ring of a node that has been converted, while a watcher leaves that node.
+func TestWatchersMoveWithoutRing(t *testing.T) {
+	c := NewClusterClient([]string{"a"}, nil, nil)
+	defer c.Close()
+	c.moveWatchers("")
+}
