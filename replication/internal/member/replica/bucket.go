@@ -42,6 +42,7 @@ var ErrBucketClosed = fmt.Errorf(
 type BucketStep struct {
 	Bucket string
 	From   ring.Partition
+	Now    int64 // the time by which the cluster judges expiry; the node's own clock may be wrong
 	// IsThorough makes the walk look for values behind any number of deleted keys. Otherwise there
 	// is one step, which ends at wire.MaxHoldingCount objects of any kind.
 	IsThorough bool
@@ -97,7 +98,7 @@ func (r *Replica) walkBucket(w *Work, step *BucketStep, c *BucketCount) error {
 			purged += n
 		}
 
-		err := r.objects.countBucket(step, part, w.WallMillis, &c.Holding)
+		err := r.objects.countBucket(step, part, &c.Holding)
 		if err != nil || step.hasEnough(&c.Holding) {
 			return err
 		}
@@ -115,8 +116,7 @@ func (s *BucketStep) hasEnough(h *wire.Holding) bool {
 }
 
 // countBucket adds the objects of one partition to h.
-func (st *objectStore) countBucket(step *BucketStep, part ring.Partition, now int64,
-	h *wire.Holding) error {
+func (st *objectStore) countBucket(step *BucketStep, part ring.Partition, h *wire.Holding) error {
 	// The commit record is read first, because its writes move from there to their keys.
 	committed, err := st.committedKeys(step.Bucket, part)
 	if err != nil {
@@ -132,7 +132,7 @@ func (st *objectStore) countBucket(step *BucketStep, part ring.Partition, now in
 		switch o, _, err := decodeStored(object, nil, part, key); {
 		case err != nil:
 			return false, err
-		case !st.hasValue(part, key, &o, now):
+		case !st.hasValue(part, key, &o, step.Now):
 			h.Deletions++
 		case !isRetained:
 			h.Others++ // held only as a fallback replica

@@ -43,7 +43,7 @@ func (r *Replica) purgeBucket(w *Work, step *BucketStep, part ring.Partition) (i
 
 // purgeKeys deletes those of the objects that have no value, in one batch.
 func (r *Replica) purgeKeys(step *BucketStep, part ring.Partition, entries []Entry,
-	now int64) (purged int, _ error) {
+	wallMillis int64) (purged int, _ error) {
 	st := &r.objects
 	if err := st.prefetchAllRemote(part, entries); err != nil {
 		return 0, err
@@ -69,7 +69,7 @@ func (r *Replica) purgeKeys(step *BucketStep, part ring.Partition, entries []Ent
 		if err != nil {
 			return 0, err
 		}
-		if data == nil || st.hasValue(part, e.Key, &old, now) {
+		if data == nil || st.hasValue(part, e.Key, &old, step.Now) {
 			continue
 		}
 
@@ -98,7 +98,7 @@ func (r *Replica) purgeKeys(step *BucketStep, part ring.Partition, entries []Ent
 	}
 	err := applyMetadata(st.store, &b)
 	if IsVisible(err) {
-		r.trees.commit(part, changes, now)
+		r.trees.commit(part, changes, wallMillis)
 		state.set(promise)
 	}
 	return len(changes), err

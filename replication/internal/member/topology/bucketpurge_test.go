@@ -220,3 +220,22 @@ func TestValueBehindManyTombstonesPreventsPurge(t *testing.T) {
 	mustSet(t, s, version.Linearizable)
 	wantNowhere(t, s, keys...)
 }
+
+// The only replica of a value has a clock by which the value has expired.
+func TestWrongClockPurgesNoValue(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	s := sim.ChangingCluster(t, 3, 1)
+	if err := s.PutFor(s.Nodes[0], "b/k", time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	owners, _ := s.Owners("b/k")
+	owners[0].Clock = 2 * time.Hour
+	s.RunFor(5 * time.Second)
+	if err := s.SetBucket(s.Nodes[0], version.Linearizable); err == nil {
+		t.Error("the bucket has changed its rule")
+	}
+	if got, err := s.Get(s.Nodes[0], "b/k", ring.All); err != nil || len(got.Values) != 1 {
+		t.Errorf("the key has %q, %v", got.Values, err)
+	}
+}

@@ -19,8 +19,9 @@ type bucketQuery struct {
 }
 
 // step returns the work for a query about the topology with the given epoch.
-func (q *bucketQuery) step(epoch uint64) replica.BucketStep {
-	s := replica.BucketStep{Bucket: q.Bucket, From: q.From, IsThorough: q.IsThorough}
+func (q *bucketQuery) step(e *env.Env, epoch uint64) replica.BucketStep {
+	s := replica.BucketStep{Bucket: q.Bucket, From: q.From, IsThorough: q.IsThorough,
+		Now: e.Clocks.ExpiryTime()}
 	if q.Purges {
 		s.PurgeIn = epoch
 	}
@@ -55,7 +56,7 @@ func (tm *Manager) startHolding(from env.Origin, op *wire.Op) {
 
 	h := &holdingOp{tm.env.NewID(), from}
 	tm.env.Begin(h.id, h)
-	tm.env.Do(replica.CountKeys(q.step(op.Epoch), func(c replica.BucketCount) {
+	tm.env.Do(replica.CountKeys(q.step(tm.env, op.Epoch), func(c replica.BucketCount) {
 		if tm.env.Ops[h.id] == h {
 			tm.env.End(h.id)
 			tm.env.RespondJSON(h.from, c)

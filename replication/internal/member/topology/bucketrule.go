@@ -131,7 +131,7 @@ func (b *bucketOp) query(e *env.Env, node ring.NodeID) {
 	b.queries[id] = q.From
 	e.Begin(id, b)
 	if node == e.Self {
-		e.Do(replica.CountKeys(q.step(epoch), func(c replica.BucketCount) {
+		e.Do(replica.CountKeys(q.step(e, epoch), func(c replica.BucketCount) {
 			if e.Ops[id] == b { // else the round has ended
 				b.counted(e, e.Self, id, c)
 			}
