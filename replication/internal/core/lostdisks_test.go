@@ -97,8 +97,8 @@ func newDiskStory(t *testing.T, seed uint64, counts map[string]int) *diskStory {
 }
 
 func (d *diskStory) failf(format string, args ...any) {
-	d.t.Fatalf("seed %d: %s\nafter %s\nrepeat: %s", d.seed, fmt.Sprintf(format, args...), strings.Join(slices.Compact(d.steps), ", "),
-		sim.RepeatCommand(d.t, d.seed))
+	d.t.Fatalf("seed %d: %s\nafter %s\nrepeat: %s", d.seed, fmt.Sprintf(format, args...),
+		strings.Join(slices.Compact(d.steps), ", "), sim.RepeatCommand(d.t, d.seed))
 }
 
 func (d *diskStory) run() {
