@@ -28,7 +28,8 @@ func TestOnlyAFormerClusterStopsANewOne(t *testing.T) {
 	} {
 		for _, caller := range []string{"n2", "stranger"} {
 			c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
-			claim := peerClaim{cluster: c.id + 1, since: decodeClaim(c.PeerClaim(caller)).since - 1}
+			since := decodeClaim(c.PeerClaim(caller)).since - 1
+			claim := peerClaim{cluster: c.id + 1, version: 2, since: since}
 			tc.change(c, &claim)
 			rejection := c.AdmitPeer(caller, "host:1", "", claim.encode())
 			if err := c.admission.checkServing(); errors.Is(err, wire.ErrDraining) != tc.stops {
@@ -41,10 +42,23 @@ func TestOnlyAFormerClusterStopsANewOne(t *testing.T) {
 	}
 }
 
+// One member that started version 1.2 on an empty disk stopped a healthy cluster, which then
+// advised the operator to empty all other nodes.
+func TestEmptyNodeOfAnEarlierVersionStopsNoCluster(t *testing.T) {
+	c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
+	claim := peerClaim{cluster: c.id + 1, version: 1, fresh: true}
+	if got := c.AdmitPeer("n2", "host:1", "", claim.encode()); got != rejectForeign {
+		t.Errorf("the rejection is %q", got)
+	}
+	if err := c.admission.checkServing(); err != nil {
+		t.Error(err)
+	}
+}
+
 // The node reaches no voter, so it has only its own record.
 func TestClaimSurvivesARestart(t *testing.T) {
 	c, db := clusterOn(t, vfs.NewMem(), "data", 3)
-	c.AdmitPeer("stranger", "host:1", "", peerClaim{cluster: c.id + 1}.encode())
+	c.AdmitPeer("stranger", "host:1", "", peerClaim{cluster: c.id + 1, version: 2}.encode())
 	c = newMember(t, db, Options{Placement: fixture.Placement(3, 3, 0)})
 	if c.admission.checkServing() == nil || !c.health().IsClaimed {
 		t.Error("the node has forgotten the claim")
@@ -69,7 +83,7 @@ func TestHarmlessNonMemberIsRefusedAfterItsCall(t *testing.T) {
 // The commands of front ends were retried until their clients had given up, without an explanation.
 func TestClaimedNodeRefusesLocalClientsAtOnce(t *testing.T) {
 	c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
-	c.AdmitPeer("stranger", "host:1", "", peerClaim{cluster: c.id + 1}.encode())
+	c.AdmitPeer("stranger", "host:1", "", peerClaim{cluster: c.id + 1, version: 2}.encode())
 	synctest.Test(t, func(t *testing.T) {
 		here := func(string) (client.Caller, error) { return LocalCaller{c}, nil }
 		local := client.NewClusterClient([]string{"here"}, here, nil)
