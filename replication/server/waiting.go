@@ -18,8 +18,9 @@ const (
 	discoveryAdvice = "start a member of the existing cluster, or, for a new cluster, all nodes " +
 		"of --cluster and --join"
 	rejoinAdvice = "start the members of that cluster; " + rebuildAdvice
-	joinAdvice   = "start the members that are down; if most voters are lost, run on a member: " +
-		"kvd node recover; " + rebuildAdvice
+	joinAdvice   = "start the members that are down; if most voters or their disks are lost, run " +
+		"on a member: kvd node recover --dead VOTERS --accept-loss, with the lost voters that " +
+		"kvd health lists there; " + rebuildAdvice
 	rebuildAdvice = "to build a new cluster instead, stop the old members and restart this node " +
 		"on an empty data directory"
 )

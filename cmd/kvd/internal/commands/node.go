@@ -280,6 +280,11 @@ func applyChange(ctx context.Context, env *cli.Env, client *client.ClusterClient
 	if before.Plan == nil {
 		return errors.New("the node returned no plan for this change")
 	}
+	// Without its voters, the topology cannot record a loss, so the plan may show none.
+	if c.Do == ring.AcceptLoss && !areMostVotersUp(&before) {
+		return errors.New("too few voters respond; start them or, if they or their disks are " +
+			"lost, run the kvd node recover command that kvd health prints")
+	}
 	if onlyPlan && env.Output == cli.OutputJSON {
 		return env.PrintJSON(before.Plan)
 	}

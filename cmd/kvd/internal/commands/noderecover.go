@@ -122,3 +122,17 @@ func voterNames(m *wire.ClusterMembers) string {
 	}
 	return strings.Join(names, ", ")
 }
+
+// areMostVotersUp reports whether the responding node considers a majority of the voters to be up.
+func areMostVotersUp(m *wire.ClusterMembers) bool {
+	voters, up := 0, 0
+	for _, x := range m.Members {
+		if x.Voter {
+			voters++
+		}
+		if x.Voter && x.Alive != "down" {
+			up++
+		}
+	}
+	return 2*up > voters
+}

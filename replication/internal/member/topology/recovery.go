@@ -299,7 +299,8 @@ func (o *recoverOp) refusal(e *env.Env, late []ring.NodeID) error {
 		return nil
 	case len(silent) > 0:
 		return refusef("no response from %s; start these nodes, or list those that will not "+
-			"return in --dead", env.JoinIDs(silent))
+			"return in --dead, and also those that wait to join with an empty disk",
+			env.JoinIDs(silent))
 	case len(behind) > 0:
 		return refusef("an earlier recovery excluded %s; stop these nodes and list them in --dead",
 			env.JoinIDs(behind))
