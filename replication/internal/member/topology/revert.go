@@ -15,7 +15,7 @@ import (
 //
 //  1. It isolates itself (env.Env.IsReverted), and stores that, so that a restart changes nothing.
 //  2. It learns the current topology, asks its peers whether their disks are intact, and decides
-//     which partitions to keep; see keeps.
+//     which partitions to keep; see census.keeps.
 //  3. It stores the decision, and asks to be restarted (IsRenewalDue). The next start discards the
 //     other partitions and takes a new disk ID; see replica.RenewReverted.
 
@@ -23,6 +23,8 @@ const (
 	queryPause = 500 * time.Millisecond
 	// queryTimeout is how long a reverted node waits for further peers after the first response.
 	queryTimeout = 3 * time.Second
+	// copyTimeout replaces it while no intact owner of some partition has responded.
+	copyTimeout = time.Minute
 )
 
 // revert is the state of a node that knows that its disk was reverted.
@@ -33,15 +35,14 @@ type revert struct {
 	isIntact  map[ring.NodeID]bool // the responses
 	version   uint64               // the latest topology that a response has named
 	nextQuery time.Duration
-	waitUntil time.Duration
+	heardAt   time.Duration // of the first response
 }
 
 // Isolate begins the steps above, unless they have begun. They continue with the next tick.
 func (h *Histories) Isolate() {
 	if !h.env.IsReverted() {
 		h.env.SetReverted()
-		h.revert = revert{record: replica.Revert{IsFound: true},
-			isIntact: map[ring.NodeID]bool{}, waitUntil: env.Never}
+		h.revert = revert{record: replica.Revert{IsFound: true}, isIntact: map[ring.NodeID]bool{}}
 	}
 }
 
@@ -78,7 +79,7 @@ func (h *Histories) tickRevert() {
 	if !r.record.IsDecided && !r.write.isRunning && h.canDecide() {
 		r.record.IsDecided = true
 		for _, part := range e.Place.Owned(e.Self) {
-			if keeps(h.otherOwners(part), r.isIntact) {
+			if h.censusOf(part).keeps() {
 				r.record.Kept = append(r.record.Kept, part)
 			}
 		}
@@ -96,22 +97,47 @@ func (h *Histories) tickRevert() {
 	}
 }
 
-// keeps reports whether a reverted node keeps its data of a partition. It does if the disks of all
-// other owners are known to be incomplete too, because it may then have the last copy. That happens
-// when a whole cluster is reverted to snapshots of slightly different times.
+// census counts the owners of a partition by the state of their disks. The incomplete ones include
+// the reverted node.
+type census struct{ intact, incomplete, silent int }
+
+func (h *Histories) censusOf(part ring.Partition) (c census) {
+	for _, id := range h.env.Place.Owners(part) {
+		m, _ := h.env.Place.Member(id)
+		switch isIntact, hasResponded := h.revert.isIntact[id]; {
+		case id == h.env.Self || h.env.IsLost(id):
+			c.incomplete++
+		case isIntact:
+			c.intact++
+		case hasResponded || m.IsCatchingUp:
+			c.incomplete++
+		default:
+			c.silent++
+		}
+	}
+	return c
+}
+
+// hasLostMajority reports whether the incomplete disks may have been the quorum of a write.
+func (c census) hasLostMajority() bool { return c.incomplete > c.intact+c.silent }
+
+// keeps reports whether a reverted node keeps its data of a partition. It does if it may have the
+// last copy of an acknowledged write, as when a whole cluster is reverted to snapshots of slightly
+// different times. Purged keys can then return, which is the lesser harm.
 //
 // A node asks only when it is isolated, and is not intact from then on. Two nodes can therefore
 // never both rely on the other's copy.
-func keeps(otherOwners []ring.NodeID, isIntact map[ring.NodeID]bool) bool {
-	return !slices.ContainsFunc(otherOwners, func(id ring.NodeID) bool {
-		is, hasResponded := isIntact[id]
-		return is || !hasResponded
-	})
-}
+func (c census) keeps() bool { return c.intact == 0 || c.hasLostMajority() }
 
-func (h *Histories) otherOwners(part ring.Partition) []ring.NodeID {
-	return env.Pick(h.env.Place.Owners(part),
-		func(id ring.NodeID) bool { return id != h.env.Self && !h.env.IsLost(id) })
+// timeout returns how long the silent owners are awaited.
+func (c census) timeout() time.Duration {
+	switch {
+	case c.silent == 0 || c.hasLostMajority():
+		return 0
+	case c.intact == 0:
+		return copyTimeout
+	}
+	return queryTimeout
 }
 
 // canDecide reports whether further responses would change nothing, or have taken too long.
@@ -121,13 +147,9 @@ func (h *Histories) canDecide() bool {
 	if len(r.isIntact) == 0 || e.Known.Version < r.version {
 		return false
 	}
-	isOpen := func(part ring.Partition) bool {
-		others := h.otherOwners(part)
-		hasIntact := slices.ContainsFunc(others,
-			func(id ring.NodeID) bool { return r.isIntact[id] })
-		return !hasIntact && !keeps(others, r.isIntact)
-	}
-	return e.Now.Since >= r.waitUntil || !slices.ContainsFunc(e.Place.Owned(e.Self), isOpen)
+	return !slices.ContainsFunc(e.Place.Owned(e.Self), func(part ring.Partition) bool {
+		return e.Now.Since < r.heardAt+h.censusOf(part).timeout()
+	})
 }
 
 // describeDisk responds to a reverted node.
@@ -148,9 +170,11 @@ func (h *Histories) diskDescribed(from ring.NodeID, isIntact bool, version uint6
 	if !e.IsReverted() {
 		return // it is meant for the previous process
 	}
+	if len(r.isIntact) == 0 {
+		r.heardAt = e.Now.Since
+	}
 	r.isIntact[from] = isIntact
 	r.version = max(r.version, version)
-	r.waitUntil = min(r.waitUntil, e.Now.Since+queryTimeout)
 	if version > e.Known.Version {
 		e.RequestTopology(from)
 	}

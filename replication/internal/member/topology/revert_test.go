@@ -3,6 +3,7 @@ package topology_test
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -240,6 +241,85 @@ func TestRevertOfAllNodesKeepsACopyOfEachPartition(t *testing.T) {
 	for _, key := range keys {
 		s.WantValue(t, s.Nodes[0], key, "v")
 	}
+}
+
+// revertOwners reverts nodes to their present state, after their peers have seen a later one.
+func revertOwners(s *sim.Cluster, owners []*sim.Node) {
+	var images []simdisk.Image
+	for _, n := range owners {
+		images = append(images, n.Snapshot())
+		restartAndRun(s, n)
+	}
+	for i, n := range owners {
+		n.Revert(images[i])
+	}
+}
+
+func wantStored(t *testing.T, key string, nodes []*sim.Node) {
+	t.Helper()
+	if !slices.ContainsFunc(nodes, func(n *sim.Node) bool {
+		return len(n.Disk.Live.Object(ring.PartitionOf([]byte(key)), []byte(key)).Clock) > 0
+	}) {
+		t.Errorf("the last copy of %s was discarded", key)
+	}
+}
+
+// Each owner finds its revert while the others are down.
+func TestRevertedOwnersDoNotRelyOnSilentOnes(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 5, 3)
+	owners, _ := s.Owners("k")
+	mustPut(t, s, owners[0], "k", "v")
+	revertOwners(s, owners)
+	for i, n := range owners {
+		n.Start()
+		isRenewed := func() bool { return s.Counters["renewed disks"] > int64(i) && n.Up }
+		if !s.RunAtMost(2*time.Minute, isRenewed) {
+			t.Fatalf("%s waits forever", n.ID)
+		}
+		wantStored(t, "k", owners[:i+1]) // the others may never return
+		n.Crash()
+	}
+}
+
+// The only intact owner was down during the write, which both images have.
+func TestRevertedMajorityKeepsWhatTheIntactOwnerLacks(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 5, 3)
+	owners, _ := s.Owners("atomic/k")
+	owners[2].Crash()
+	s.RunFor(10 * time.Second)
+	mustPut(t, s, owners[0], "atomic/k", "v")
+	revertOwners(s, owners[:2])
+	for _, n := range owners {
+		n.Start()
+	}
+	s.RunFor(30 * time.Second)
+	wantStored(t, "atomic/k", owners)
+	if err := s.AcceptLoss(); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(30 * time.Second)
+	s.WantValue(t, owners[2], "atomic/k", "v")
+}
+
+// The other owners start a little later, as after a power failure.
+func TestRevertedOwnerWaitsForAnIntactOne(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 5, 3)
+	owners, _ := s.Owners("k")
+	revertOwners(s, owners[:1])
+	disk := owners[0].Disk.Number
+	owners[1].Crash()
+	owners[2].Crash()
+	owners[0].Start()
+	s.RunFor(20 * time.Second)
+	if s.Counters["renewed disks"] > 0 {
+		t.Error("the node has decided without another owner")
+	}
+	owners[1].Start()
+	owners[2].Start()
+	wantRenewed(t, s, owners[0], disk)
 }
 
 // The simulator fails any test in which a disk that was not reverted is taken for one.
