@@ -31,6 +31,7 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	place := c.placement()
 	// Only an owner that has received all of its data may serve the read by itself.
 	if !place.Owns(c.options.Self, part) || c.replica.IsCatchingUp() ||
+		c.core.Env.HasPublishedLoss(part) ||
 		!c.core.HasInlineReads(op.Key, c.replica.Policy(op.Key)) {
 		return dst, false
 	}

@@ -22,6 +22,11 @@ func (e *Env) HasNewDisk() bool {
 // access only caches.
 func (e *Env) HasLoss(part ring.Partition) bool { return e.Losses.Has(int(part)) }
 
+// HasPublishedLoss is HasLoss in the latest View. It is safe for concurrent use.
+func (e *Env) HasPublishedLoss(part ring.Partition) bool {
+	return e.shared.view.Load().losses.Has(int(part))
+}
+
 // TouchesLoss reports whether HasLoss holds for a partition that a request accesses.
 func (e *Env) TouchesLoss(op *wire.Op) bool {
 	switch {
