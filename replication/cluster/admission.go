@@ -221,7 +221,8 @@ func (a *admission) checkHistory(m ring.Member, from caller) (rejection string) 
 		return rejectOtherHistory
 	}
 	a.log.Warn("the disk of this node was reverted to an older image; the node discards the data "+
-		"that other members have, and catches up as a new disk", "seen_later_by", m.ID)
+		"that other members have, and catches up as a new disk; it first waits for another "+
+		"replica of each partition to respond or to be declared dead", "seen_later_by", m.ID)
 	return ""
 }
 

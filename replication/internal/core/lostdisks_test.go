@@ -228,7 +228,9 @@ func (d *diskStory) wipe(n *sim.Node) {
 	d.losses++
 }
 
-func (d *diskStory) areConnected(a, b *sim.Node) bool { return a != b && !d.s.Net.IsCut(a.Name, b.Name) }
+func (d *diskStory) areConnected(a, b *sim.Node) bool {
+	return a != b && !d.s.Net.IsCut(a.Name, b.Name)
+}
 
 // witnesses returns the nodes whose disks have seen n after a given start.
 func (d *diskStory) witnesses(n *sim.Node, start int) []*sim.Node {

@@ -11,7 +11,8 @@ type revertedError struct{}
 
 func (revertedError) Error() string {
 	return "the disk of this node was reverted to an older image; the node continues with a new " +
-		"disk as soon as it reaches another member"
+		"disk once it reaches another replica of each partition; start the members that are " +
+		"down, or run: kvd node remove NAME --dead"
 }
 
 func (revertedError) Unwrap() error { return wire.ErrDraining }

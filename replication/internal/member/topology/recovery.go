@@ -246,7 +246,10 @@ func (o *recoverOp) isNeedless(e *env.Env) bool {
 	responders := o.responders(e)
 	isBootstrapped := e.Known.Version > 1
 	allHaveResponded := len(responders) == len(e.Place.Members)
-	return e.Known.CanChange(responders) && (isBootstrapped || allHaveResponded)
+	voting := slices.DeleteFunc(responders, func(v register.Voter) bool {
+		return o.positions[v.Node].flags&recoveryReverted != 0
+	})
+	return e.Known.CanChange(voting) && (isBootstrapped || allHaveResponded)
 }
 
 // responders returns the members that have responded, with their disk IDs.

@@ -126,6 +126,9 @@ func (tm *Manager) position(step recoveryStep) RecoveryMessage {
 	if tm.reports.isCatchingUp() {
 		m.flags |= recoveryFresh
 	}
+	if tm.env.IsReverted() {
+		m.flags |= recoveryReverted
+	}
 	if tm.env.Stored >= tm.env.Place.Epoch {
 		m.flags |= recoveryStored
 	}

@@ -23,8 +23,9 @@ const (
 )
 
 const (
-	recoveryFresh  = 1 << 0 // the sender started empty and is catching up
-	recoveryStored = 1 << 1 // the sender has stored its topology
+	recoveryFresh    = 1 << 0 // the sender started empty and is catching up
+	recoveryStored   = 1 << 1 // the sender has stored its topology
+	recoveryReverted = 1 << 2 // the sender's disk was reverted, so it does not vote; see revert.go
 )
 
 // RecoveryMessage is exchanged between nodes of any generation. Its header therefore has the
@@ -66,7 +67,7 @@ func decodeRecovery(b []byte) (RecoveryMessage, error) {
 	switch {
 	case m.Step < RecoveryQuery || m.Step > RecoveryPosition:
 		d.Fail("unknown step")
-	case m.flags&^(recoveryFresh|recoveryStored) != 0:
+	case m.flags&^(recoveryFresh|recoveryStored|recoveryReverted) != 0:
 		d.Fail("unknown flags")
 	case len(d.Rest) > 0:
 		d.Fail("trailing bytes")

@@ -23,8 +23,6 @@ const (
 	queryPause = 500 * time.Millisecond
 	// queryTimeout is how long a reverted node waits for further peers after the first response.
 	queryTimeout = 3 * time.Second
-	// copyTimeout replaces it while no intact owner of some partition has responded.
-	copyTimeout = time.Minute
 )
 
 // revert is the state of a node that knows that its disk was reverted.
@@ -129,15 +127,11 @@ func (c census) hasLostMajority() bool { return c.incomplete > c.intact+c.silent
 // never both rely on the other's copy.
 func (c census) keeps() bool { return c.intact == 0 || c.hasLostMajority() }
 
-// timeout returns how long the silent owners are awaited.
-func (c census) timeout() time.Duration {
-	switch {
-	case c.silent == 0 || c.hasLostMajority():
-		return 0
-	case c.intact == 0:
-		return copyTimeout
-	}
-	return queryTimeout
+// awaitsSilent reports whether the silent owners are still awaited after some time. Without an
+// intact one, the node waits until one responds or they are declared dead: discarding the partition
+// could lose its last copy, and keeping it could bring back keys although nothing has been lost.
+func (c census) awaitsSilent(waited time.Duration) bool {
+	return c.silent > 0 && !c.hasLostMajority() && (c.intact == 0 || waited < queryTimeout)
 }
 
 // canDecide reports whether further responses would change nothing, or have taken too long.
@@ -148,7 +142,7 @@ func (h *Histories) canDecide() bool {
 		return false
 	}
 	return !slices.ContainsFunc(e.Place.Owned(e.Self), func(part ring.Partition) bool {
-		return e.Now.Since < r.heardAt+h.censusOf(part).timeout()
+		return h.censusOf(part).awaitsSilent(e.Now.Since - r.heardAt)
 	})
 }
 

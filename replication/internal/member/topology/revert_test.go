@@ -9,6 +9,7 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/register"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
@@ -273,13 +274,53 @@ func TestRevertedOwnersDoNotRelyOnSilentOnes(t *testing.T) {
 	revertOwners(s, owners)
 	for i, n := range owners {
 		n.Start()
-		isRenewed := func() bool { return s.Counters["renewed disks"] > int64(i) && n.Up }
-		if !s.RunAtMost(2*time.Minute, isRenewed) {
-			t.Fatalf("%s waits forever", n.ID)
-		}
+		s.RunFor(2 * time.Minute)
 		wantStored(t, "k", owners[:i+1]) // the others may never return
 		n.Crash()
 	}
+
+	for _, n := range owners {
+		n.Start()
+	}
+	isRenewed := func() bool { return s.Counters["renewed disks"] == int64(len(owners)) }
+	if !s.RunAtMost(time.Minute, isRenewed) {
+		t.Fatal("the owners wait for each other")
+	}
+	wantStored(t, "k", owners)
+}
+
+// The reverted owner and a dead one are most of the voters, so only a recovery can declare it dead.
+func TestRevertedOwnerKeepsItsDataOnceTheOthersAreDead(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 5, 3)
+	isVoter := func(n *sim.Node) bool {
+		return slices.Contains(n.Core.Env.Known.Voters, register.Voter{Node: n.ID, Disk: n.Disk.Number})
+	}
+	key := "k"
+	owners, others := s.Owners(key)
+	for !isVoter(owners[0]) || !isVoter(owners[1]) {
+		key += "k"
+		owners, others = s.Owners(key)
+	}
+	mustPut(t, s, owners[0], key, "v")
+	revertOwners(s, owners[:1])
+	var dead []ring.NodeID
+	for _, n := range owners[1:] {
+		n.Crash()
+		n.Lost = true
+		dead = append(dead, n.ID)
+	}
+	owners[0].Start()
+	s.RunFor(20 * time.Second)
+	if _, err := s.Recover(others[0], ring.Change{Lost: dead, AcceptLoss: true}); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Minute)
+	if err := s.AcceptLoss(); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Minute)
+	s.WantValue(t, others[0], key, "v")
 }
 
 // The only intact owner was down during the write, which both images have.
@@ -303,7 +344,7 @@ func TestRevertedMajorityKeepsWhatTheIntactOwnerLacks(t *testing.T) {
 	s.WantValue(t, owners[2], "atomic/k", "v")
 }
 
-// The other owners start a little later, as after a power failure.
+// The other owners start later, as after a power failure.
 func TestRevertedOwnerWaitsForAnIntactOne(t *testing.T) {
 	testform.Slow(t)
 	s := sim.AtomicCluster(t, 5, 3)
@@ -313,7 +354,7 @@ func TestRevertedOwnerWaitsForAnIntactOne(t *testing.T) {
 	owners[1].Crash()
 	owners[2].Crash()
 	owners[0].Start()
-	s.RunFor(20 * time.Second)
+	s.RunFor(5 * time.Minute)
 	if s.Counters["renewed disks"] > 0 {
 		t.Error("the node has decided without another owner")
 	}
