@@ -48,7 +48,8 @@ func TestBackupPauseDelaysOnlyTransactionsAndPurges(t *testing.T) {
 		t.Fatalf("the transaction after the pause: %v", err)
 	}
 	s.WantBoth(t, n, "1")
-	if s.RunFor(2 * time.Second); n.Has(other) {
+	// If the pause ends between the purges of two owners, anti-entropy first restores the tombstone.
+	if !s.RunAtMost(10*time.Second, func() bool { return !n.Has(other) }) {
 		t.Error("the tombstone was not purged after the pause")
 	}
 }
