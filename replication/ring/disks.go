@@ -43,14 +43,14 @@ func (t *Topology) setDisks(diskOf func(NodeID) Disk) {
 	for i := range t.Members {
 		m := &t.Members[i]
 		if d := diskOf(m.ID); d.ID != 0 && m.State != Lost {
-			t.setDisk(m, d)
+			t.setDisk(m, d, m.Disk != 0)
 		}
 	}
 }
 
 // setDisk records the disk of a member, and the partitions that are lost with its previous one.
-func (t *Topology) setDisk(m *Member, d Disk) {
-	isReplaced := m.Disk != 0 && m.Disk != d.ID
+func (t *Topology) setDisk(m *Member, d Disk, hadDisk bool) {
+	isReplaced := hadDisk && m.Disk != d.ID
 	m.Disk = d.ID
 	if isReplaced && t.hasOnlyReplica(m.ID) {
 		t.noteLoss()
