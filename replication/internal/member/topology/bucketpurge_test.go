@@ -134,6 +134,7 @@ func TestDelayedWriteDoesNotOutlivePurge(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	s.RunFor(time.Second) // until the bucket is open on every node
 	to.Deliver(env.Event{Kind: env.EventMessage, From: from.ID, Message: delayed})
 	s.RunFor(time.Minute)
 	wantNowhere(t, s, "b/key")
