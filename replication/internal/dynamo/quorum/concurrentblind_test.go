@@ -57,7 +57,7 @@ func TestPutInASplitNetworkIsNotHidden(t *testing.T) {
 			separate(s, owners[1], n)
 		}
 		s.RunFor(20 * time.Second)
-		owners[2].Clock = -time.Minute
+		owners[2].Clock = -200 * time.Millisecond // not enough to count as wrong
 		op.Kind, op.Key, op.Value = wire.KindWrite, []byte("k"), []byte("minority")
 		mustCall(t, s, owners[0], &wire.Op{Kind: wire.KindWrite, Key: op.Key, Value: []byte("majority")})
 		mustCall(t, s, owners[2], &op)

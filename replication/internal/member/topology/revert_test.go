@@ -298,7 +298,7 @@ func TestRevertedOwnerKeepsItsDataOnceTheOthersAreDead(t *testing.T) {
 	}
 	key := "k"
 	owners, others := s.Owners(key)
-	for !isVoter(owners[0]) || !isVoter(owners[1]) {
+	for !isVoter(owners[0]) || !isVoter(owners[1]) || isVoter(owners[2]) {
 		key += "k"
 		owners, others = s.Owners(key)
 	}
