@@ -62,7 +62,7 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 		}
 		isMoving := move != nil && move.Moving()
 		usesQuorums := policy == version.KeepSiblings || policy == version.LastWriterWins
-		if isMoving || !usesQuorums || c.core.Env.HasPublishedLoss(part) {
+		if isMoving || !usesQuorums || !c.core.Env.CountsInQuorum(part) {
 			return digest, false
 		}
 

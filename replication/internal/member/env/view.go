@@ -64,6 +64,28 @@ func (e *Env) IsConnected(id ring.NodeID) bool {
 	return l != nil && l.Up
 }
 
+// CountsInQuorum reports whether, by the latest View, a client may count this node's data of a
+// partition toward a quorum that no member coordinates. It is safe for concurrent use.
+//
+// Only a peer can tell a node that its disk was reverted or replaced, and does so when they
+// connect. The node must therefore reach a quorum of the owners, as it would for a read.
+func (e *Env) CountsInQuorum(part ring.Partition) bool {
+	v := e.shared.view.Load()
+	if v.place == nil { // the node has not started
+		return false
+	}
+
+	owners := v.place.Owners(part)
+	reached := 0
+	for _, id := range owners {
+		if l := v.links[id]; id == e.Self || (l != nil && l.Up) {
+			reached++
+		}
+	}
+	isComplete := !v.catchingUp.Has(int(part)) && !v.losses.Has(int(part))
+	return isComplete && reached > len(owners)/2 && !e.IsReverted()
+}
+
 // PeerState is what the subsystems of the control shard know about a peer. It is set only in the
 // links of a View.
 type PeerState struct {
