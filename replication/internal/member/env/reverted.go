@@ -11,7 +11,7 @@ type revertedError struct{}
 
 func (revertedError) Error() string {
 	return "the disk of this node was reverted to an older image; the node continues with a new " +
-		"disk once it reaches another replica of each partition; start the members that are " +
+		"disk once it reaches the other replicas of its partitions; start the members that are " +
 		"down, or run: kvd node remove NAME --dead"
 }
 

@@ -315,6 +315,31 @@ func (hs *hintStore) hasOtherTarget(part ring.Partition, key []byte, node uint32
 	return false, nil
 }
 
+// FindHinted returns the job that lists the partitions with pending hints for ordinary objects. It
+// calls done only if it succeeds.
+func FindHinted(done func(*ring.PartitionSet)) *Work {
+	parts := new(ring.PartitionSet)
+	find := func(r *Replica, _ *Work) error {
+		for part := range ring.Partition(ring.Partitions) {
+			p := r.objects.lock(part)
+			has, err := r.hints.hasPending(part)
+			p.mu.Unlock()
+			if err != nil {
+				return err
+			}
+			if has {
+				parts.Flip(int(part))
+			}
+		}
+		return nil
+	}
+	return newJob(JobReadHints, find, func(err error) {
+		if err == nil {
+			done(parts)
+		}
+	})
+}
+
 // hasPending reports whether the partition has any pending hint. The caller holds partition.mu.
 func (hs *hintStore) hasPending(part ring.Partition) (bool, error) {
 	for _, n := range hs.counts.Targets() {

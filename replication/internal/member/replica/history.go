@@ -161,8 +161,7 @@ func RenewReverted(s Store, renumber func() error) error {
 
 	var b lsm.Batch
 	discardPartitions(&b, p.Revert.Kept)
-	// Hints may hold values that have been deleted since, like the partitions.
-	for _, prefix := range [][]byte{{HintPrefix}, {RecordHintPrefix}, {JournalPrefix}, {TreePrefix},
+	for _, prefix := range [][]byte{{RecordHintPrefix}, {JournalPrefix}, {TreePrefix},
 		droppedPrefix} {
 		b.DeleteRange(prefix, PrefixEnd(prefix))
 	}
@@ -177,8 +176,11 @@ func RenewReverted(s Store, renumber func() error) error {
 
 // discardPartitions adds to b the deletion of all partitions except the kept ones.
 func discardPartitions(b *lsm.Batch, kept []ring.Partition) {
-	if len(kept) == 0 { // otherwise its entries are removed when they are due
+	// Entries of the expiry index and hints only name keys. If those of the kept partitions are
+	// needed, the others are removed when they are due and their keys are found missing.
+	if len(kept) == 0 {
 		b.DeleteRange([]byte{ExpiryPrefix}, []byte{ExpiryPrefix + 1})
+		b.DeleteRange([]byte{HintPrefix}, []byte{HintPrefix + 1})
 	}
 
 	from := ring.Partition(0)

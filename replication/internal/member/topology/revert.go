@@ -21,26 +21,33 @@ import (
 
 const (
 	queryPause = 500 * time.Millisecond
-	// queryTimeout is how long a reverted node waits for further peers after the first response.
-	queryTimeout = 3 * time.Second
+	// intactFor is how long a reverted node relies on a peer's response that its disk is intact.
+	intactFor = 3 * time.Second
 )
 
 // revert is the state of a node that knows that its disk was reverted.
 type revert struct {
 	record    replica.Revert
 	write     pacedWrite
-	isStored  bool                 // record is durable
-	isIntact  map[ring.NodeID]bool // the responses
-	version   uint64               // the latest topology that a response has named
+	isStored  bool // record is durable
+	responses map[ring.NodeID]diskResponse
+	version   uint64 // the latest topology that a response has named
 	nextQuery time.Duration
-	heardAt   time.Duration // of the first response
+	hinted    *ring.PartitionSet // the partitions with pending hints; nil until they are known
+}
+
+// diskResponse is what a peer has last said of its disk.
+type diskResponse struct {
+	isIntact bool
+	at       time.Duration
 }
 
 // Isolate begins the steps above, unless they have begun. They continue with the next tick.
 func (h *Histories) Isolate() {
 	if !h.env.IsReverted() {
 		h.env.SetReverted()
-		h.revert = revert{record: replica.Revert{IsFound: true}, isIntact: map[ring.NodeID]bool{}}
+		h.revert = revert{record: replica.Revert{IsFound: true},
+			responses: map[ring.NodeID]diskResponse{}}
 	}
 }
 
@@ -72,11 +79,14 @@ func (h *Histories) tickRevert() {
 				h.send(m.ID, historyMessage{step: stepQuery})
 			}
 		}
+		if r.hinted == nil {
+			e.Do(replica.FindHinted(func(parts *ring.PartitionSet) { r.hinted = parts }))
+		}
 	}
 
 	if !r.record.IsDecided && !r.write.isRunning && h.canDecide() {
 		r.record.IsDecided = true
-		for _, part := range e.Place.Owned(e.Self) {
+		for part := range ring.Partition(ring.Partitions) {
 			if h.censusOf(part).keeps() {
 				r.record.Kept = append(r.record.Kept, part)
 			}
@@ -95,19 +105,47 @@ func (h *Histories) tickRevert() {
 	}
 }
 
-// census counts the owners of a partition by the state of their disks. The incomplete ones include
-// the reverted node.
-type census struct{ intact, incomplete, silent int }
+// holders returns the nodes with which this one may have acknowledged a write to a partition,
+// including itself. There are none if its data of the partition has all been handed on.
+func (h *Histories) holders(part ring.Partition) []ring.NodeID {
+	e := h.env
+	ids := e.Place.Owners(part)
+	if move := e.Place.Move(part); move != nil { // a late write may be only on previous owners
+		ids = slices.Concat(ids, move.From, move.Left)
+		slices.Sort(ids)
+		ids = slices.Compact(ids)
+	}
+	if slices.Contains(ids, e.Self) {
+		return ids
+	}
 
-func (h *Histories) censusOf(part ring.Partition) (c census) {
-	for _, id := range h.env.Place.Owners(part) {
-		m, _ := h.env.Place.Member(id)
-		switch isIntact, hasResponded := h.revert.isIntact[id]; {
-		case id == h.env.Self || h.env.IsLost(id):
+	var members []ring.NodeID
+	if h.revert.hinted.Has(int(part)) { // it is a fallback replica, as any other member may be
+		for _, m := range e.Place.Members {
+			members = append(members, m.ID)
+		}
+	}
+	return members
+}
+
+// census counts the holders of a partition whose disks are not known to be intact. The incomplete
+// ones include the reverted node.
+type census struct {
+	incomplete, silent int
+	quorum             int // the copies of an acknowledged write
+}
+
+func (h *Histories) censusOf(part ring.Partition) census {
+	e := h.env
+	c := census{quorum: len(e.Place.Owners(part))/2 + 1}
+	for _, id := range h.holders(part) {
+		m, _ := e.Place.Member(id)
+		switch response, hasResponded := h.revert.responses[id]; {
+		case id == e.Self || e.IsLost(id):
 			c.incomplete++
-		case isIntact:
-			c.intact++
-		case hasResponded || m.IsCatchingUp:
+		case response.isIntact && e.Now.Since < response.at+intactFor:
+			// It has every write that it has acknowledged.
+		case (hasResponded && !response.isIntact) || m.IsCatchingUp:
 			c.incomplete++
 		default:
 			c.silent++
@@ -116,34 +154,32 @@ func (h *Histories) censusOf(part ring.Partition) (c census) {
 	return c
 }
 
-// hasLostMajority reports whether the incomplete disks may have been the quorum of a write.
-func (c census) hasLostMajority() bool { return c.incomplete > c.intact+c.silent }
-
-// keeps reports whether a reverted node keeps its data of a partition. It does if it may have the
-// last copy of an acknowledged write, as when a whole cluster is reverted to snapshots of slightly
-// different times. Purged keys can then return, which is the lesser harm.
+// keeps reports whether a reverted node keeps its data of a partition. It does if the incomplete
+// disks may have been the quorum of a write, as when a whole cluster is reverted to snapshots of
+// slightly different times. Purged keys can then return, which is the lesser harm.
 //
 // A node asks only when it is isolated, and is not intact from then on. Two nodes can therefore
 // never both rely on the other's copy.
-func (c census) keeps() bool { return c.intact == 0 || c.hasLostMajority() }
+func (c census) keeps() bool { return c.incomplete >= c.quorum }
 
-// awaitsSilent reports whether the silent owners are still awaited after some time. Without an
-// intact one, the node waits until one responds or they are declared dead: discarding the partition
-// could lose its last copy, and keeping it could bring back keys although nothing has been lost.
-func (c census) awaitsSilent(waited time.Duration) bool {
-	return c.silent > 0 && !c.hasLostMajority() && (c.intact == 0 || waited < queryTimeout)
-}
+// awaitsSilent reports whether the decision depends on the silent holders. The node then waits
+// until they respond or are declared dead: discarding the partition could lose the last copy of a
+// write, and keeping it could bring back keys although nothing has been lost. A new disk would not
+// count in that partition either, until it had heard from them; see repair.CatchUp.
+func (c census) awaitsSilent() bool { return !c.keeps() && c.incomplete+c.silent >= c.quorum }
 
-// canDecide reports whether further responses would change nothing, or have taken too long.
+// canDecide reports whether further responses would change nothing.
 func (h *Histories) canDecide() bool {
-	e := h.env
 	r := &h.revert
-	if len(r.isIntact) == 0 || e.Known.Version < r.version {
+	if len(r.responses) == 0 || r.hinted == nil || h.env.Known.Version < r.version {
 		return false
 	}
-	return !slices.ContainsFunc(e.Place.Owned(e.Self), func(part ring.Partition) bool {
-		return h.censusOf(part).awaitsSilent(e.Now.Since - r.heardAt)
-	})
+	for part := range ring.Partition(ring.Partitions) {
+		if h.censusOf(part).awaitsSilent() {
+			return false
+		}
+	}
+	return true
 }
 
 // describeDisk responds to a reverted node.
@@ -164,10 +200,7 @@ func (h *Histories) diskDescribed(from ring.NodeID, isIntact bool, version uint6
 	if !e.IsReverted() {
 		return // it is meant for the previous process
 	}
-	if len(r.isIntact) == 0 {
-		r.heardAt = e.Now.Since
-	}
-	r.isIntact[from] = isIntact
+	r.responses[from] = diskResponse{isIntact, e.Now.Since}
 	r.version = max(r.version, version)
 	if version > e.Known.Version {
 		e.RequestTopology(from)

@@ -393,3 +393,83 @@ func TestRestartsAreNotTakenForReverts(t *testing.T) {
 		t.Errorf("the disk is taken for a reverted one: %s", s.Failure)
 	}
 }
+
+// The image and the silent owner have a write that the intact owner has missed.
+func TestRevertedOwnerKeepsWhatOnlyASilentOneMayHave(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 5, 3)
+	keys := []string{"{k}", "atomic/{k}"}
+	owners, others := s.Owners(keys[0])
+	reverted, silent, intact := owners[0], owners[1], owners[2]
+	intact.Crash()
+	s.RunFor(10 * time.Second)
+	for _, key := range keys {
+		mustPut(t, s, reverted, key, "v")
+	}
+	revertOwners(s, owners[:1])
+	silent.Crash()
+	silent.Lost = true
+	intact.Start()
+	reverted.Start()
+	s.RunFor(time.Minute)
+	for _, key := range keys {
+		wantStored(t, key, []*sim.Node{reverted, intact})
+		wantValueOrError(t, s, intact, key, "v")
+	}
+
+	// Each partition that has two other owners serves meanwhile.
+	for i := range 20 {
+		key := fmt.Sprint([]string{"", "atomic/"}[i%2], i)
+		if o, _ := s.Owners(key); !slices.Contains(o, reverted) || !slices.Contains(o, silent) {
+			mustPut(t, s, others[0], key, "v")
+			s.WantValue(t, others[1], key, "v")
+		}
+	}
+}
+
+// Each of the other owners responds in turn, and the first may have lost its disk since.
+func TestRevertedOwnerDoesNotRelyOnAnOldResponse(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 3, 3)
+	revertOwners(s, s.Nodes[:1])
+	disk := s.Nodes[0].Disk.Number
+	s.Nodes[2].Crash()
+	s.Nodes[0].Start()
+	s.RunFor(10 * time.Second)
+	s.Nodes[1].Crash()
+	s.RunFor(10 * time.Second)
+	s.Nodes[2].Start()
+	s.RunFor(10 * time.Second)
+	if s.Counters["renewed disks"] > 0 {
+		t.Fatal("the node has relied on an owner that is down")
+	}
+	s.Nodes[1].Start()
+	wantRenewed(t, s, s.Nodes[0], disk)
+}
+
+// An owner and a fallback replica have acknowledged a sloppy write. The owner loses its disk, and the other is reverted.
+func TestRevertedFallbackDeliversTheLastCopy(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 4, 3)
+	s.MakeSloppy(t)
+	owners, others := s.Owners("k")
+	owners[1].Crash()
+	owners[2].Crash()
+	s.RunFor(15 * time.Second)
+	if _, err := s.Put(owners[0], "k", "v", ring.Quorum, false); err != nil {
+		t.Fatal(err)
+	}
+	revertOwners(s, others)
+	others[0].Start()
+	if !s.RunAtMost(time.Second, others[0].Core.Env.IsReverted) {
+		t.Fatal("the revert is not detected")
+	}
+	owners[0].Crash()
+	s.RunFor(10 * time.Second)
+	owners[0].Disk = s.NewDisk()
+	for _, n := range owners {
+		n.Start()
+	}
+	s.RunFor(time.Minute)
+	wantStored(t, "k", owners)
+}
