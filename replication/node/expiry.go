@@ -17,19 +17,17 @@ func (n *Node) PurgeExpired(ctx context.Context) {
 		return
 	}
 
-	clock := standaloneClock{started: n.started}
-	passed := func() int64 { return clock.read().Passed }
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
 
 	tasks.Go(func() { n.trimJournal(ctx) })
-	tasks.Go(func() { n.store.RecordExpiries(ctx, clock.read) })
+	tasks.Go(func() { n.store.RecordExpiries(ctx, n.clock.read) })
 	for done := int64(0); ; { // the last minute that has been swept
 		n.background.Observe()
-		minute := passed() / replica.MinuteMillis
+		minute := n.clock.passed() / replica.MinuteMillis
 		// A sweep can fail, for example on a full disk. It is then repeated after the next
 		// interval.
-		if minute != done && n.store.Sweep(ctx, passed) == nil {
+		if minute != done && n.store.Sweep(ctx, n.clock.passed) == nil {
 			done = minute
 		}
 		select {
@@ -49,6 +47,14 @@ type standaloneClock struct {
 	mu      sync.Mutex
 	clocks  env.Clocks
 }
+
+func newStandaloneClock() *standaloneClock {
+	k := &standaloneClock{started: time.Now()}
+	k.read() // the first reading begins the grace period
+	return k
+}
+
+func (k *standaloneClock) passed() int64 { return k.read().Passed }
 
 func (k *standaloneClock) read() replica.ExpiryClock {
 	k.mu.Lock()

@@ -84,6 +84,7 @@ type Node struct {
 	evictor        *eviction.Evictor
 	options        Options
 	started        time.Time
+	clock          *standaloneClock
 	pageSlots      *semaphore.Weighted // see newPageSlots
 	conversionWake chan struct{}       // signals the start or abort of a conversion to a cluster
 
@@ -126,7 +127,7 @@ func newNode(db *lsm.DB, o Options) *Node {
 	}
 
 	n := &Node{db: db, options: o, started: time.Now(), conversionWake: make(chan struct{}, 1),
-		pageSlots: newPageSlots(o.Memory)}
+		pageSlots: newPageSlots(o.Memory), clock: newStandaloneClock()}
 	n.drained, n.endWaits = context.WithCancel(context.Background())
 	requests := func() stats.RequestTimes {
 		return n.RequestTimes(wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply,

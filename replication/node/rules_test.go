@@ -19,6 +19,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/internal/cas"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/standalone"
 	. "kvd/replication/node"
@@ -309,6 +310,27 @@ func TestMembersFailsOnAStandaloneNode(t *testing.T) {
 		}
 		r.wantRules("atomic=linearizable")
 	}
+}
+
+func TestRuleChangePurgesExpiredValuesOnlyByATrustedClock(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRuleTest(t, 0)
+		expire := func() {
+			r.must(r.c.Put(t.Context(), []byte("b/k"), []byte("v"), client.WriteOptions{TTL: time.Second}))
+			time.Sleep(time.Minute)
+		}
+		expire()
+		if _, err := r.set("b", "linearizable"); err == nil || !strings.Contains(err.Error(), "expired key") {
+			t.Fatalf("a minute after the start: %v", err)
+		}
+		time.Sleep(env.ClockGrace)
+		r.must(r.set("b", "linearizable"))
+		expire()
+		r.must(r.set("b", "siblings"))
+		if o, err := r.node.Store().Object([]byte("b/k")); err != nil || len(o.Siblings) > 0 {
+			t.Errorf("the key has %v, %v", o.Siblings, err)
+		}
+	})
 }
 
 func TestSupersededSiblingStaysHidden(t *testing.T) {

@@ -293,11 +293,12 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 	case isConversion:
 		result, err = n.changeConversion(ctx, change, op.OnlyPlan)
 	case isSetting:
-		set := n.store.Configure
 		if change.Do == ring.Bucket {
-			set = n.store.SetRule
+			err = n.store.SetRule(ctx, change, op.OnlyPlan, n.clock.passed)
+		} else {
+			err = n.store.Configure(ctx, change, op.OnlyPlan)
 		}
-		if err = set(ctx, change, op.OnlyPlan); err != nil {
+		if err != nil {
 			return op.AppendError(dst, tooLate(err))
 		}
 		fallthrough

@@ -34,7 +34,7 @@ func newTransactor(t *testing.T) *transactor {
 	x.connect()
 	t.Cleanup(func() { _ = x.db.Close() })
 	rule := ring.Change{Do: ring.Bucket, Bucket: "pay", Rule: "linearizable"}
-	if err := x.node.Store().SetRule(t.Context(), rule, false); err != nil {
+	if err := x.node.Store().SetRule(t.Context(), rule, false, func() int64 { return 0 }); err != nil {
 		t.Fatal(err)
 	}
 	return x

@@ -10,6 +10,7 @@ import (
 type Holding struct {
 	Keys      int    `json:"keys,omitempty"`      // keys with a value; see MaxHoldingCount
 	Deletions int    `json:"deletions,omitempty"` // deleted or expired keys
+	Expired   int    `json:"expired,omitempty"`   // expired keys that must not be purged yet
 	Others    int    `json:"others,omitempty"`    // keys with a value, held as a fallback replica
 	Such      string `json:"such,omitempty"`      // one of the keys
 	Fault     string `json:"fault,omitempty"`     // why the node cannot count
@@ -17,6 +18,10 @@ type Holding struct {
 
 // MaxHoldingCount is the number of objects at which a node stops counting.
 const MaxHoldingCount = 1000
+
+// ExpiredKeysStay explains why expired keys prevent a change of their bucket's rule.
+const ExpiredKeysStay = "the clock may be ahead, so expired values are kept for ten minutes " +
+	"after a start and for a day after a jump of the clock; try again then"
 
 // String returns a description that is meant to follow the name of the node.
 func (h Holding) String() string {
@@ -34,13 +39,14 @@ func (h Holding) String() string {
 	add(h.Keys, "with a value", fmt.Sprintf(", such as %q", h.Such))
 	add(h.Deletions, "deleted", " (tombstones are purged a few minutes after all replicas have "+
 		"received them)")
+	add(h.Expired, "expired", " ("+ExpiredKeysStay+")")
 	add(h.Others, "stored as a fallback replica for other nodes", "")
 	if len(has) == 0 {
 		return "has no keys"
 	}
 
 	text := "has keys: " + strings.Join(has, "; ")
-	if h.Keys+h.Deletions >= MaxHoldingCount {
+	if h.Keys+h.Deletions+h.Expired >= MaxHoldingCount {
 		text += "; and possibly more"
 	}
 	return text

@@ -15,6 +15,7 @@ import (
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"
+	"kvd/replication/wire"
 )
 
 // A standalone node has bucket rules, which become those of the cluster when the node is converted.
@@ -152,7 +153,10 @@ func (s *Store) watchBucket(w *bucketWatch) {
 //
 // A conversion to a cluster may be in any phase. Only a change to or from linearizable alters the
 // form in which it copies the keys, and that change requires an empty bucket, which has no copies.
-func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) error {
+//
+// That change purges the values that have expired by the time that passed returns; see Sweep.
+func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool,
+	passed func() int64) error {
 	s.buckets.changing.Lock()
 	defer s.buckets.changing.Unlock()
 
@@ -165,7 +169,7 @@ func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) 
 		return err
 	}
 
-	next, err := s.nextRules(ctx, rules, change, onlyPlan)
+	next, err := s.nextRules(ctx, rules, change, onlyPlan, passed)
 	if err != nil || onlyPlan {
 		return err
 	}
@@ -276,7 +280,7 @@ func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, er
 
 // nextRules returns the rules after a change.
 func (s *Store) nextRules(ctx context.Context, rules ring.Rules, change ring.Change,
-	onlyPlan bool) (ring.Rules, error) {
+	onlyPlan bool, passed func() int64) (ring.Rules, error) {
 	t, err := s.asTopology(rules, "bucket rules")
 	if err == nil {
 		t, err = t.With(change)
@@ -293,28 +297,33 @@ func (s *Store) nextRules(ctx context.Context, rules ring.Rules, change ring.Cha
 			" is always linearizable"}
 	}
 	// Reopen the bucket as if it were empty (true). checkEmpty fails the change if it is not.
-	return t.Reopened(change.Bucket, true).Rules(), s.checkEmpty(ctx, change.Bucket, onlyPlan)
+	next := t.Reopened(change.Bucket, true).Rules()
+	return next, s.checkEmpty(ctx, change.Bucket, onlyPlan, passed())
 }
 
 const mustBeEmpty = "a bucket can be changed to or from linearizable only while it is empty; "
 
-// checkEmpty returns a *ring.ChangeError if a bucket has a value that has not expired. Otherwise it
-// purges the expired ones, unless onlyPlan is set.
-func (s *Store) checkEmpty(ctx context.Context, bucket string, onlyPlan bool) error {
+// checkEmpty returns a *ring.ChangeError if a bucket has a value that had not expired at the time
+// passed. Otherwise it purges the expired ones, unless onlyPlan is set.
+func (s *Store) checkEmpty(ctx context.Context, bucket string, onlyPlan bool, passed int64) error {
 	now := time.Now().UnixMilli()
-	refuse := func(key []byte) error {
-		return &ring.ChangeError{Reason: mustBeEmpty +
-			fmt.Sprintf("the node has the key %.100q", key)}
+	check := func(key []byte, o version.Object, readErr error) error {
+		switch o = s.Resolve(key, o); {
+		case readErr != nil || len(o.ValuesAt(now)) > 0:
+			return &ring.ChangeError{Reason: mustBeEmpty +
+				fmt.Sprintf("the node has the key %.100q", key)}
+		case len(o.ValuesAt(passed)) > 0:
+			return &ring.ChangeError{Reason: mustBeEmpty +
+				fmt.Sprintf("the node has the expired key %.100q; %s", key, wire.ExpiredKeysStay)}
+		}
+		return nil
 	}
 
 	hasExpired := false
 	err := s.eachInBucket(bucket, func(key, object []byte) error {
 		o, err := decodeValues(object, key)
-		if err != nil || len(s.Resolve(key, o).ValuesAt(now)) > 0 {
-			return refuse(key)
-		}
 		hasExpired = true
-		return nil
+		return check(key, o, err)
 	})
 	if err != nil || !hasExpired || onlyPlan {
 		return err
@@ -331,8 +340,8 @@ func (s *Store) checkEmpty(ctx context.Context, bucket string, onlyPlan bool) er
 			b.isDeletion = true
 			for _, key := range keys {
 				old, err := s.Object(key)
-				if err != nil || len(s.Resolve(key, old).ValuesAt(now)) > 0 {
-					return cmp.Or(err, refuse(key))
+				if err = cmp.Or(err, check(key, old, err)); err != nil {
+					return err
 				}
 				b.putValues(key, &old, new(version.Object))
 			}

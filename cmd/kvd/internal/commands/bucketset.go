@@ -31,7 +31,8 @@ convert one that has keys, stop its clients, and run:
   kvd bucket set NAME linearizable
   kvd import --jsonl FILE
 
-The import fails for keys that have siblings, so resolve those first.
+The import fails for keys that have siblings, so resolve those first. If keys of the bucket expire,
+begin only when all nodes have run for ten minutes, because expired values are kept until then.
 
 In a cluster, --sloppy makes sloppy quorums the default of the bucket, or with --all of every bucket
 that is not linearizable. Other nodes then take the place of replicas that are down, but a read can

@@ -42,7 +42,9 @@ var ErrBucketClosed = fmt.Errorf(
 type BucketStep struct {
 	Bucket string
 	From   ring.Partition
-	Now    int64 // the time by which the cluster judges expiry; the node's own clock may be wrong
+	// Now is the time by which the cluster judges expiry, and Passed the time up to which expired
+	// values may be purged. Those in between reappear if the clocks turn out to be ahead.
+	Now, Passed int64
 	// IsThorough makes the walk look for values behind any number of deleted keys. Otherwise there
 	// is one step, which ends at wire.MaxHoldingCount objects of any kind.
 	IsThorough bool
@@ -52,7 +54,7 @@ type BucketStep struct {
 }
 
 // BucketCount is the result of a BucketStep. Deletions counts all that a purge has left of the
-// objects without a value: tombstones, expired values, and records below a floor.
+// objects that may be purged: tombstones, expired values, and records below a floor.
 type BucketCount struct {
 	wire.Holding
 	Next ring.Partition `json:"next,omitempty"` // where the walk continues; 0 if it has ended
@@ -108,7 +110,7 @@ func (r *Replica) walkBucket(w *Work, step *BucketStep, c *BucketCount) error {
 
 // hasEnough reports whether counting more objects is pointless.
 func (s *BucketStep) hasEnough(h *wire.Holding) bool {
-	n := h.Keys + h.Others
+	n := h.Keys + h.Others + h.Expired
 	if !s.IsThorough {
 		n += h.Deletions
 	}
@@ -132,8 +134,12 @@ func (st *objectStore) countBucket(step *BucketStep, part ring.Partition, h *wir
 		switch o, _, err := decodeStored(object, nil, part, key); {
 		case err != nil:
 			return false, err
-		case !st.hasValue(part, key, &o, step.Now):
+		case st.mayPurge(step, part, key, &o):
 			h.Deletions++
+		case !st.hasValue(part, key, &o, step.Now) && step.IsThorough:
+			h.Expired++
+		case !st.hasValue(part, key, &o, step.Now):
+			h.Deletions++ // nothing is purged, and version 1.2 does not know Expired
 		case !isRetained:
 			h.Others++ // held only as a fallback replica
 		default:
@@ -149,6 +155,12 @@ func (st *objectStore) countBucket(step *BucketStep, part ring.Partition, h *wir
 		h.Such = string(committed[0][:min(len(committed[0]), maxExampleKeyBytes)])
 	}
 	return err
+}
+
+// mayPurge reports whether an object has no value, and gets none back if the clocks are corrected.
+func (st *objectStore) mayPurge(step *BucketStep, part ring.Partition, key []byte,
+	o *version.Object) bool {
+	return !st.hasValue(part, key, o, step.Now) && !st.hasValue(part, key, o, step.Passed)
 }
 
 // hasValue reports whether a read of this replica could return a value from the object of a key.

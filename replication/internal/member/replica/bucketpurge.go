@@ -69,7 +69,7 @@ func (r *Replica) purgeKeys(step *BucketStep, part ring.Partition, entries []Ent
 		if err != nil {
 			return 0, err
 		}
-		if data == nil || st.hasValue(part, e.Key, &old, step.Now) {
+		if data == nil || !st.mayPurge(step, part, e.Key, &old) {
 			continue
 		}
 

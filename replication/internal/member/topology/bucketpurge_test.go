@@ -59,6 +59,7 @@ func TestEmptiedBucketChangesItsRuleAtOnce(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
 	s := sim.ChangingCluster(t, 4, 3)
+	s.RunFor(s.Nodes[0].Core.Env.Config.ClockGrace)
 	var last cas.At
 	for _, rule := range []version.Policy{version.Linearizable, version.LastWriterWins, version.Linearizable,
 		version.KeepSiblings, version.Linearizable, version.KeepSiblings} {
@@ -238,5 +239,33 @@ func TestWrongClockPurgesNoValue(t *testing.T) {
 	}
 	if got, err := s.Get(s.Nodes[0], "b/k", ring.All); err != nil || len(got.Values) != 1 {
 		t.Errorf("the key has %q, %v", got.Values, err)
+	}
+}
+
+// All clocks jump ahead, and are corrected after the attempt. It comes at once, or when they have been steady again.
+func TestClocksThatAreAllAheadPurgeNoValue(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	for _, wait := range []time.Duration{2 * time.Second, time.Minute} {
+		s := sim.ChangingCluster(t, 3, 3)
+		if err := s.PutFor(s.Nodes[0], "b/k", time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		s.RunFor(time.Minute)
+		setClocks := func(ahead time.Duration) {
+			for _, n := range s.Nodes {
+				n.Clock = ahead
+			}
+			s.RunFor(wait)
+		}
+		setClocks(2 * time.Hour)
+		err := s.SetBucket(s.Nodes[0], version.Linearizable)
+		if err == nil || !strings.Contains(err.Error(), "1 expired") {
+			t.Errorf("the change after %v: %v", wait, err)
+		}
+		setClocks(0)
+		if got, err := s.Get(s.Nodes[0], "b/k", ring.All); err != nil || len(got.Values) != 1 {
+			t.Errorf("after %v, the key has %q, %v", wait, got.Values, err)
+		}
 	}
 }

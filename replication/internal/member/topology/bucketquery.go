@@ -21,7 +21,7 @@ type bucketQuery struct {
 // step returns the work for a query about the topology with the given epoch.
 func (q *bucketQuery) step(e *env.Env, epoch uint64) replica.BucketStep {
 	s := replica.BucketStep{Bucket: q.Bucket, From: q.From, IsThorough: q.IsThorough,
-		Now: e.Clocks.ExpiryTime()}
+		Now: e.Clocks.ExpiryTime(), Passed: e.Clocks.Passed()}
 	if q.Purges {
 		s.PurgeIn = epoch
 	}

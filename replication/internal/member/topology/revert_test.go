@@ -447,7 +447,7 @@ func TestRevertedOwnerDoesNotRelyOnAnOldResponse(t *testing.T) {
 	wantRenewed(t, s, s.Nodes[0], disk)
 }
 
-// An owner and a fallback replica have acknowledged a sloppy write. The owner loses its disk, and the other is reverted.
+// An owner and a fallback replica have acknowledged a sloppy write. The first loses its disk; the other is reverted.
 func TestRevertedFallbackDeliversTheLastCopy(t *testing.T) {
 	testform.Slow(t)
 	s := sim.AtomicCluster(t, 4, 3)
