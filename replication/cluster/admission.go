@@ -10,6 +10,7 @@ import (
 
 	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/peergate"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/node"
 	"kvd/replication/ring"
@@ -20,7 +21,7 @@ import (
 // It is the gate of the transport (netquic.PeerGate), which decides whether a node with a valid
 // certificate may connect. A copy of a node has the same certificate as the original, so each node
 // also sends a claim, which identifies its cluster, disk and topology. The rules that judge a
-// claim, and the reasons for a rejection, are in admission_claim.go. A rival is another connection
+// claim, and the reasons for a rejection, are in package peergate. A rival is another connection
 // that is open under the name of a connecting node. It belongs either to a copy of that node, or to
 // its previous process, which was killed.
 //
@@ -95,9 +96,6 @@ func (s *streaks) isRunning(name, event string) bool {
 // harmlessCall is the event of a non-member whose call stops nothing.
 const harmlessCall = "harmless call"
 
-// rejectForeign is the reason for rejecting a member's name from another cluster. A wire value.
-const rejectForeign = "another cluster"
-
 // HearsNonMember reports whether a node that is no member may state its claim. Only an initial
 // member needs it. A removed node learns of its removal from the refusal of its certificate, so a
 // harmless one is heard only once in each redialInterval.
@@ -110,10 +108,14 @@ func (a *admission) isInitialMember() bool {
 	return a.dispute.record.Load().hasBootstrappedAt(self.Addr)
 }
 
-// ownClaim returns what this node states about itself. The caller holds core.Mutex.
-func (a *admission) ownClaim() peerClaim {
-	own := ownClaim(a.core.Env)
-	own.since = a.dispute.record.Load().Since
+func (a *admission) gate() peergate.Gate {
+	return peergate.Gate{Env: a.core.Env, Histories: &a.core.Topology.Histories}
+}
+
+// claimFor returns what this node states about itself. The caller holds core.Mutex.
+func (a *admission) claimFor(name string) peergate.Claim {
+	own := a.gate().ClaimFor(ring.NodeID(name))
+	own.Since = a.dispute.record.Load().Since
 	return own
 }
 
@@ -121,25 +123,22 @@ func (a *admission) ownClaim() peerClaim {
 func (a *admission) PeerClaim(name string) []byte {
 	a.core.Mutex.Lock()
 	defer a.core.Mutex.Unlock()
-	claim := a.ownClaim()
-	claim.sightings = a.core.Topology.Histories.SightingsOf(ring.NodeID(name))
-	return claim.encode()
+	return a.claimFor(name).Encode()
 }
 
 // AdmitPeer returns "" if the node that connects from addr may act as the member with this name,
 // and otherwise the reason for rejecting it. rival is the address of another connection with the
 // same name.
 func (a *admission) AdmitPeer(name, addr, rival string, claim []byte) (rejection string) {
-	from := caller{claim: decodeClaim(claim), addr: addr, hasRival: rival != ""}
+	from := peergate.Caller{Claim: peergate.DecodeClaim(claim), Addr: addr, HasRival: rival != ""}
 	a.core.Mutex.Lock()
-	own := a.ownClaim()
-	onRecordedDisk := a.core.Env.OnRecordedDisk()
+	own := a.claimFor(name)
 	m, isMember := a.core.Env.Place.Member(ring.NodeID(name))
-	from.isReached = a.core.Env.Link(m.ID).Up || addr == m.Addr
+	from.IsReached = a.core.Env.Link(m.ID).Up || addr == m.Addr
 	a.core.Mutex.Unlock()
 
-	isClaim := a.isInitialMember() && isFormerMember(own, from.claim) &&
-		a.dispute.noteClaim(ring.Claim{Cluster: fmt.Sprintf("%016x", from.claim.cluster),
+	isClaim := a.isInitialMember() && peergate.IsFormerMember(own, from.Claim) &&
+		a.dispute.noteClaim(ring.Claim{Cluster: fmt.Sprintf("%016x", from.Claim.Cluster),
 			By: ring.NodeID(name), Addr: addr, Node: a.self})
 	switch {
 	case !isMember && !isClaim:
@@ -149,18 +148,8 @@ func (a *admission) AdmitPeer(name, addr, rival string, claim []byte) (rejection
 		// The transport closes the connection without a reason. A rejection would count against the
 		// caller, and could make the former cluster refuse its own clients.
 		return ""
-	case from.claim != nil && from.claim.cluster != own.cluster:
-		rejection = rejectForeign
-	default:
-		rejection = admit(own, onRecordedDisk, m, from)
 	}
-	if rejection == "" && from.claim != nil {
-		rejection = a.admitBackup(m.ID, from.claim.backup)
-	}
-	if rejection == "" {
-		rejection = a.checkHistory(m, from)
-	}
-	if rejection == "" {
+	if rejection = a.admitMember(m, from); rejection == "" {
 		return ""
 	}
 
@@ -170,60 +159,33 @@ func (a *admission) AdmitPeer(name, addr, rival string, claim []byte) (rejection
 			"reason", rejection)
 	}
 	// The duplicate has persisted, so report that two nodes use this ID.
-	if rejection == rejectDuplicate && lasted > rivalTimeout/2 {
+	if rejection == peergate.RejectDuplicate && lasted > rivalTimeout/2 {
 		a.PeerDuplicated(name, []string{rival, addr})
 	}
 	return rejection
 }
 
-// admitBackup records the backup from which a member was restored, and returns rejectBackup if that
-// conflicts with another.
-func (a *admission) admitBackup(id ring.NodeID, b env.Backup) (rejection string) {
+// admitMember applies the rules of package peergate, and logs what the caller has revealed.
+func (a *admission) admitMember(m ring.Member, from peergate.Caller) (rejection string) {
 	a.core.Mutex.Lock()
-	defer a.core.Mutex.Unlock()
-	e := a.core.Env
-	if id == a.self {
-		return ""
-	}
-	e.NoteBackup(id, b)
-	if e.AdmitsBackup(id) {
-		return ""
-	}
-
-	problem, remedy := e.MixedBackups(nil)
-	if _, isFirst := a.rejections.repeat("", problem); isFirst {
-		a.log.Error(problem, "remedy", remedy)
-	}
-	return rejectBackup
-}
-
-// checkHistory isolates this node if member m has seen its disk in a later state. It returns "" or
-// a reason for rejecting m.
-//
-// A clone of m that has run with a clone of this node has seen such a state too, and must not make
-// this node discard its data. Only a node at the address of m is therefore believed. Any other is
-// rejected, because it may be right; this node then dials that address.
-func (a *admission) checkHistory(m ring.Member, from caller) (rejection string) {
-	a.core.Mutex.Lock()
-	histories := &a.core.Topology.Histories
-	isNews := from.claim != nil && from.claim.cluster == a.core.Env.Config.Cluster &&
-		!a.core.Env.IsReverted() && histories.ShowsRevert(from.claim.sightings)
-	isBelieved := from.addr == m.Addr
-	if isNews && isBelieved {
-		histories.Isolate()
-	}
+	wasReverted := a.core.Env.IsReverted()
+	rejection = a.gate().Admit(m, from)
+	isReverted := a.core.Env.IsReverted()
+	problem, remedy := a.core.Env.MixedBackups(nil)
 	a.core.Mutex.Unlock()
 
-	switch {
-	case !isNews:
-		return ""
-	case !isBelieved:
-		return rejectOtherHistory
+	if rejection == peergate.RejectBackup {
+		if _, isFirst := a.rejections.repeat("", problem); isFirst {
+			a.log.Error(problem, "remedy", remedy)
+		}
 	}
-	a.log.Warn("the disk of this node was reverted to an older image; the node discards the data "+
-		"that other members have, and catches up as a new disk; it first waits for another "+
-		"replica of each partition to respond or to be declared dead", "seen_later_by", m.ID)
-	return ""
+	if isReverted && !wasReverted {
+		a.log.Warn("the disk of this node was reverted to an older image; the node discards the "+
+			"data that other members have, and catches up as a new disk; it first waits for "+
+			"another replica of each partition to respond or to be declared dead",
+			"seen_later_by", m.ID)
+	}
+	return rejection
 }
 
 // PeerRefused notifies the node that it rejected a peer's certificate or, if byPeer is set, that
@@ -274,10 +236,7 @@ func (a *admission) PeerRejected(name, rejection string) {
 		a.log.Warn("a node rejects connections from this one", "node", name, "reason",
 			rejection)
 	}
-	// rejectForked means that this node comes from a later forced recovery than the peer, so the
-	// peer may be the obsolete one. This node therefore does not count the rejection against
-	// itself, and treats the peer as down. The same holds for a peer that may have been reverted.
-	if rejection == rejectForked || rejection == rejectOtherHistory {
+	if !peergate.CountsAgainstCaller(rejection) {
 		return
 	}
 
@@ -290,9 +249,9 @@ func (a *admission) PeerRejected(name, rejection string) {
 	// its disk has been replaced, or if it is a duplicate that no peer admits.
 	a.updateRejection()
 	switch {
-	case rejection == rejectReplaced:
+	case rejection == peergate.RejectReplaced:
 		a.membership.signalGone(ErrReplaced)
-	case rejection == rejectDuplicate && lasted > rivalTimeout && !isAdmitted:
+	case rejection == peergate.RejectDuplicate && lasted > rivalTimeout && !isAdmitted:
 		a.membership.signalGone(errDuplicate)
 	}
 }

@@ -102,29 +102,12 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 		return nil, err
 	}
 
-	// Each start is a new incarnation, which keeps the IDs of this node's writes unique; see
-	// incarnation.go in package replica.
-	start, err := replica.BeginIncarnation(store, lastIncarnation, db.ID(),
-		origin.incarnationMillis(lastIncarnation))
+	r, start, err := replica.Start(store, replica.StartOptions{Self: o.Self, Placement: place,
+		Policy: o.Policy, LastIncarnation: lastIncarnation, Database: db.ID(), Disk: disk,
+		Origin: origin})
 	if err != nil {
 		return nil, err
 	}
-
-	// A disk that has started empty may replace the recorded disk of a member, but a copy of such a
-	// disk may not, so the core must know which this is.
-	copied, err := replica.IsCopiedWhileCatchingUp(store, start, disk)
-	if err != nil {
-		return nil, err
-	}
-
-	r, err := replica.Open(o.Self, store, place, start.Incarnation, o.Policy)
-	if err != nil {
-		return nil, err
-	}
-
-	r.SkipRounds(disk, origin.isFirstStart, origin.roundAfter)
-	r.RestoreTrees(&start)
-	r.RestoreActors(&start, disk)
 	if lastIncarnation > 0 && len(start.Trees) == 0 {
 		o.Logger.Info("reading all objects once to rebuild the Merkle trees")
 	}
@@ -138,15 +121,27 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 		Behind: start.CatchingUp, Rand: rand.New(rand.NewPCG(seed, seed>>32)),
 		Policy: o.Policy, MemoryBytes: o.Node.Memory.Limit(), HoldsLevel: o.Node.HoldsLevel,
 		MaxPending: maxPendingFor(o.Node.Memory)}, r,
-		core.Options{Copied: copied, Off: o.off, Modes: o.modes, IsConcurrent: true,
+		core.Options{Copied: start.IsCopied, Off: o.off, Modes: o.modes, IsConcurrent: true,
 			Guard: o.Node.Guard})
 	c.core.Env.UseMemory(o.Node.Memory)
-	c.core.Env.NoteBackup(o.Self, origin.backup())
+	c.core.Env.NoteBackup(o.Self, env.BackupTaken(origin.Taken, origin.Parts))
 
 	c.connect(db)
 	c.dispute.record.Store(enrolled)
 	c.dispute.refresh()
 	return c, nil
+}
+
+// loadDiskOrigin must precede the assignment of the disk number.
+func loadDiskOrigin(db *lsm.DB, lastIncarnation uint32) (d replica.DiskOrigin, err error) {
+	hasNumber, err := db.Hooks().HasDiskNumber()
+	if err != nil {
+		return d, err
+	}
+	d = replica.DiskOrigin{IsFirstStart: lastIncarnation > 0 && !hasNumber, Now: time.Now(),
+		Random: rand.Uint64()}
+	d.Origin, err = db.Hooks().Origin()
+	return d, err
 }
 
 // connect creates the node and the parts around the core. The parts refer to each other, so none

@@ -91,17 +91,6 @@ func (e *enrollment) hasBootstrappedAt(addr string) bool {
 	return e.BootstrapAddr != "" && e.BootstrapAddr == addr
 }
 
-// isFormerMember reports whether a caller belongs to a cluster that was running before this node
-// bootstrapped its own. Both clusters may call each other, and the former one must keep serving.
-// Retired members have the ID of this cluster, and a restored copy is no evidence of a running one.
-//
-// Neither is a caller whose bootstrap is incomplete. On an empty disk, version 1.2 derives a
-// cluster of its own from the member list, and does not state when it has started.
-func isFormerMember(own peerClaim, caller *peerClaim) bool {
-	return caller != nil && caller.cluster != own.cluster && !caller.restored &&
-		caller.version > 1 && caller.since < own.since
-}
-
 // claimedError rejects a client request. It wraps ErrDraining, so that clients try another node.
 type claimedError struct {
 	self  ring.NodeID

@@ -8,34 +8,35 @@ import (
 
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
+	"kvd/replication/internal/member/peergate"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/wire"
 )
 
 func TestOnlyAFormerClusterStopsANewOne(t *testing.T) {
 	for name, tc := range map[string]struct {
-		change func(*Cluster, *peerClaim)
+		change func(*Cluster, *peergate.Claim)
 		stops  bool
 	}{
-		"a former cluster":          {func(*Cluster, *peerClaim) {}, true},
-		"one of an earlier version": {func(_ *Cluster, p *peerClaim) { p.since = 0 }, true},
-		"a later cluster":           {func(_ *Cluster, p *peerClaim) { p.since += 2 }, false},
-		"a retired member":          {func(c *Cluster, p *peerClaim) { p.cluster = c.id }, false},
-		"a restored copy":           {func(_ *Cluster, p *peerClaim) { p.restored = true }, false},
-		"the founder has moved": {func(c *Cluster, _ *peerClaim) {
+		"a former cluster":          {func(*Cluster, *peergate.Claim) {}, true},
+		"one of an earlier version": {func(_ *Cluster, p *peergate.Claim) { p.Since = 0 }, true},
+		"a later cluster":           {func(_ *Cluster, p *peergate.Claim) { p.Since += 2 }, false},
+		"a retired member":          {func(c *Cluster, p *peergate.Claim) { p.Cluster = c.id }, false},
+		"a restored copy":           {func(_ *Cluster, p *peergate.Claim) { p.Restored = true }, false},
+		"the founder has moved": {func(c *Cluster, _ *peergate.Claim) {
 			c.dispute.record.Load().BootstrapAddr = "elsewhere:1"
 		}, false},
 	} {
 		for _, caller := range []string{"n2", "stranger"} {
 			c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
-			since := decodeClaim(c.PeerClaim(caller)).since - 1
-			claim := peerClaim{cluster: c.id + 1, version: 2, since: since}
+			since := peergate.DecodeClaim(c.PeerClaim(caller)).Since - 1
+			claim := peergate.Claim{Cluster: c.id + 1, Version: 2, Since: since}
 			tc.change(c, &claim)
-			rejection := c.AdmitPeer(caller, "host:1", "", claim.encode())
+			rejection := c.AdmitPeer(caller, "host:1", "", claim.Encode())
 			if err := c.admission.checkServing(); errors.Is(err, wire.ErrDraining) != tc.stops {
 				t.Errorf("%s, called by %s: %v", name, caller, err)
 			}
-			if isForeign := caller == "n2" && claim.cluster != c.id; isForeign != (rejection != "") {
+			if isForeign := caller == "n2" && claim.Cluster != c.id; isForeign != (rejection != "") {
 				t.Errorf("%s, called by %s: the rejection is %q", name, caller, rejection)
 			}
 		}
@@ -46,8 +47,8 @@ func TestOnlyAFormerClusterStopsANewOne(t *testing.T) {
 // advised the operator to empty all other nodes.
 func TestEmptyNodeOfAnEarlierVersionStopsNoCluster(t *testing.T) {
 	c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
-	claim := peerClaim{cluster: c.id + 1, version: 1, fresh: true}
-	if got := c.AdmitPeer("n2", "host:1", "", claim.encode()); got != rejectForeign {
+	claim := peergate.Claim{Cluster: c.id + 1, Version: 1, Fresh: true}
+	if got := c.AdmitPeer("n2", "host:1", "", claim.Encode()); got != peergate.RejectForeign {
 		t.Errorf("the rejection is %q", got)
 	}
 	if err := c.admission.checkServing(); err != nil {
@@ -58,7 +59,7 @@ func TestEmptyNodeOfAnEarlierVersionStopsNoCluster(t *testing.T) {
 // The node reaches no voter, so it has only its own record.
 func TestClaimSurvivesARestart(t *testing.T) {
 	c, db := clusterOn(t, vfs.NewMem(), "data", 3)
-	c.AdmitPeer("stranger", "host:1", "", peerClaim{cluster: c.id + 1, version: 2}.encode())
+	c.AdmitPeer("stranger", "host:1", "", peergate.Claim{Cluster: c.id + 1, Version: 2}.Encode())
 	c = newMember(t, db, Options{Placement: fixture.Placement(3, 3, 0)})
 	if c.admission.checkServing() == nil || !c.health().IsClaimed {
 		t.Error("the node has forgotten the claim")
@@ -69,7 +70,7 @@ func TestClaimSurvivesARestart(t *testing.T) {
 func TestHarmlessNonMemberIsRefusedAfterItsCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
-		c.AdmitPeer("removed", "host:1", "", peerClaim{cluster: c.id}.encode())
+		c.AdmitPeer("removed", "host:1", "", peergate.Claim{Cluster: c.id}.Encode())
 		if c.HearsNonMember("removed") || !c.HearsNonMember("stranger") {
 			t.Error("want only the stranger to be heard")
 		}
@@ -83,7 +84,7 @@ func TestHarmlessNonMemberIsRefusedAfterItsCall(t *testing.T) {
 // The commands of front ends were retried until their clients had given up, without an explanation.
 func TestClaimedNodeRefusesLocalClientsAtOnce(t *testing.T) {
 	c, _ := clusterOn(t, vfs.NewMem(), "data", 3)
-	c.AdmitPeer("stranger", "host:1", "", peerClaim{cluster: c.id + 1, version: 2}.encode())
+	c.AdmitPeer("stranger", "host:1", "", peergate.Claim{Cluster: c.id + 1, Version: 2}.Encode())
 	synctest.Test(t, func(t *testing.T) {
 		here := func(string) (client.Caller, error) { return LocalCaller{c}, nil }
 		local := client.NewClusterClient([]string{"here"}, here, nil)

@@ -4,12 +4,12 @@ import (
 	"errors"
 	"strings"
 	"testing"
-	"time"
 
-	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/peergate"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 
@@ -23,19 +23,8 @@ func TestCopiesTakeNewIncarnations(t *testing.T) {
 	}
 	restored, _ := clusterOn(t, fs, "copy", 3)
 	last := original.replica.Incarnation()
-	if got := restored.replica.Incarnation(); got < last+incarnationLead {
+	if got := restored.replica.Incarnation(); got < last+replica.IncarnationLead {
 		t.Errorf("the copy has the incarnation %d, which a restart takes after %d", got, last)
-	}
-
-	taken := time.Unix(int64(last)+1000, 0)
-	for _, now := range []time.Time{time.Unix(0, 0), taken.Add(-time.Minute)} {
-		a := diskOrigin{Origin: lsm.Origin{Taken: taken}, isFirstStart: true, now: now}
-		b := a
-		b.random = 99
-		if x, y := a.incarnationMillis(last), b.incarnationMillis(last); x == y ||
-			min(x, y) <= taken.UnixMilli() {
-			t.Errorf("two copies whose clocks show %v begin at %d and %d", now, x, y)
-		}
 	}
 }
 
@@ -81,7 +70,7 @@ func TestMembersOfDifferentBackupsAreRejected(t *testing.T) {
 			e.Place.Members[0].Disk = e.Config.Disk
 		}
 		call := func(id ring.NodeID, b env.Backup) string {
-			return c.AdmitPeer(string(id), "", "", peerClaim{cluster: c.id, backup: b}.encode())
+			return c.AdmitPeer(string(id), "", "", peergate.Claim{Cluster: c.id, Backup: b}.Encode())
 		}
 
 		if got := call("n2", x.n2); got != "" {
@@ -90,7 +79,7 @@ func TestMembersOfDifferentBackupsAreRejected(t *testing.T) {
 		e.Link("n2").Up = true
 		rejection, remedy := call("n3", x.n3), c.health().BackupRemedy
 		isMixed := x.remedy != ""
-		if (rejection == rejectBackup) != isMixed || (remedy != "") != isMixed ||
+		if (rejection == peergate.RejectBackup) != isMixed || (remedy != "") != isMixed ||
 			!strings.Contains(remedy, x.remedy) {
 			t.Errorf("%s: rejection %q, remedy %q", name, rejection, remedy)
 		}

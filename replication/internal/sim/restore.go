@@ -6,9 +6,45 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/simnet"
+	"kvd/lsm"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
 )
+
+// Backup is the part of a backup that one member has taken.
+type Backup struct {
+	pairs  simdisk.Pairs
+	origin lsm.Origin
+}
+
+// BackUp returns the part of n in a backup of the given number of members. Parts belong to one
+// backup if no time passes between them.
+func (n *Node) BackUp(members int) Backup {
+	return Backup{slices.Clone(n.Disk.Live),
+		lsm.Origin{IsCopy: true, Taken: time.UnixMilli(n.Instant().WallMillis), Parts: members}}
+}
+
+// Restore ends the process of n if it runs, and gives it a new disk with the contents of a backup.
+// The caller starts the node.
+func (n *Node) Restore(from Backup) {
+	if n.Up {
+		n.Crash()
+	}
+	n.Disk = n.Cluster.NewDisk()
+	n.Disk.Live = slices.Clone(from.pairs)
+	n.Disk.Durable = slices.Clone(from.pairs)
+	n.Disk.Origin, n.Disk.IsUnusedCopy = from.origin, true
+	n.spare, n.Lost, n.wasReverted = false, false, false
+}
+
+// diskOrigin returns what the starting process of n finds out about its disk. The random number has
+// its own generator, so that it shifts no other draw.
+func (n *Node) diskOrigin() replica.DiskOrigin {
+	rng := rand.New(rand.NewPCG(n.Cluster.seed, n.Disk.Number<<32|uint64(n.Process)))
+	return replica.DiskOrigin{Origin: n.Disk.Origin, IsFirstStart: n.Disk.IsUnusedCopy,
+		Now: time.UnixMilli(n.Instant().WallMillis), Random: rng.Uint64()}
+}
 
 // snapshot is a copy of the disks of all members. It serves as a backup, from which restore starts
 // a second cluster. disks[i] belongs to members[i].
@@ -61,9 +97,7 @@ func (s *Cluster) restore(from *snapshot, rng *rand.Rand) *Cluster {
 		n := &Node{Cluster: r, ID: old.ID, Name: old.Name, Disk: r.NewDisk(), Clock: 24 * time.Hour,
 			spare: true}
 		if i := slices.Index(from.members, old); i >= 0 {
-			n.Disk.Live = slices.Clone(from.disks[i])
-			n.Disk.Durable = slices.Clone(from.disks[i])
-			n.spare = false
+			n.Restore(Backup{from.disks[i], lsm.Origin{IsCopy: true}})
 			n.joinTopology = old.joinTopology
 		}
 		r.Nodes = append(r.Nodes, n)

@@ -21,25 +21,6 @@ func (n *Node) Revert(to simdisk.Image) {
 	n.wipedAt = n.Cluster.Net.Now()
 }
 
-// admits does what the transport does when the present processes of n and m first connect: each
-// tells the other its sightings of it; see topology.Histories.
-func (n *Node) admits(m *Node) {
-	if !n.Up || !m.Up || n == m || n.admitted[m] == m.Process {
-		return
-	}
-	for _, pair := range [][2]*Node{{n, m}, {m, n}} {
-		a, b := pair[0], pair[1]
-		a.admitted[b] = b.Process
-		h := &a.Core.Topology.Histories
-		if h.ShowsRevert(b.Core.Topology.Histories.SightingsOf(a.ID)) {
-			if !a.wasReverted {
-				a.Cluster.Failf("%s takes its disk for a reverted one", a.ID)
-			}
-			h.Isolate()
-		}
-	}
-}
-
 // restartRenewed restarts a node that has asked for it, as a server does.
 func (n *Node) restartRenewed() {
 	n.Cluster.Counters["renewed disks"]++

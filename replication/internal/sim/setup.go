@@ -42,6 +42,10 @@ type Setup struct {
 	NewHistory func(hasSiblings, hasWrongClocks bool) History
 	Watches    bool // a watcher follows the change feed of their bucket; see TestFeedSimulation
 
+	// JudgesPeers lets package peergate reject connections. Without it, copies of disks connect,
+	// and so test the defenses of the core.
+	JudgesPeers bool
+
 	Denser      int            // if not 0, divides the duration of faults and the time between them
 	Late        time.Duration  // maximum extra delay of one in fifty messages
 	Spread      time.Duration  // interval between the starts of the nodes

@@ -22,6 +22,14 @@ type Backup struct {
 	Parts  uint8 // the number of members that it contains, up to 255
 }
 
+// BackupTaken returns the backup of the given time and number of members, which is 0 for none.
+func BackupTaken(at time.Time, parts int) Backup {
+	if parts == 0 {
+		return Backup{}
+	}
+	return Backup{Moment: at.Unix(), Parts: uint8(min(parts, 255))}
+}
+
 // Conflicts reports whether members from the two backups must not form a cluster. Members that
 // have each backed up alone have no common backup, so theirs may differ.
 func (b Backup) Conflicts(o Backup) bool {

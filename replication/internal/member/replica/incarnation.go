@@ -33,6 +33,7 @@ type Startup struct {
 	Fresh       bool   // Incarnation may be a repeat; ask peers before writing
 	Empty       bool   // the store has no data
 	CatchingUp  bool   // data of an earlier incarnation may be missing
+	IsCopied    bool   // see isCopiedWhileCatchingUp; only Start sets it
 	previous    uint32 // the incarnation that the store had
 	treeState   treeState
 	Trees       []StoredTree // of the previous incarnation
@@ -227,12 +228,12 @@ func nextIncarnation(last uint32, wallMillis int64) uint32 {
 	return max(last+1, seconds)
 }
 
-// IsCopiedWhileCatchingUp reports whether the store was copied from a disk that had started empty
+// isCopiedWhileCatchingUp reports whether the store was copied from a disk that had started empty
 // and was still catching up. A disk that has started empty is allowed to replace the recorded disk
 // of a member, but a copy is not. Both the original and the copy have catchingUpKey, so its
 // presence does not tell them apart. The first call therefore stores the disk ID as the value of
 // catchingUpKey. A later call that finds the ID of another disk there is running on a copy.
-func IsCopiedWhileCatchingUp(s Store, start Startup, disk uint64) (bool, error) {
+func isCopiedWhileCatchingUp(s Store, start Startup, disk uint64) (bool, error) {
 	if !start.CatchingUp || disk == 0 {
 		return false, nil
 	}

@@ -36,6 +36,9 @@ type Disk struct {
 	Space      Space       // the capacity and the speed of the disk; see space.go
 	Failure    Failure     // injected defects; see failure.go
 
+	Origin       lsm.Origin // the backup from which it was restored, if any
+	IsUnusedCopy bool       // no node has started on it since that restore
+
 	IngestBytes int     // if not 0, the size of an ingestion; see also Ingest
 	Ingestions  int     // calls of Ingest
 	Ingested    int     // pairs in ingested tables
