@@ -19,9 +19,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// The invariant: whatever disks are lost or reverted, in whatever order the nodes start, and however the network is
-// split, a default or linearizable read returns the last acknowledged write or an error. The exceptions are a loss that
-// an operator has accepted, and one of which no running node can know.
+// The invariant: whatever disks are lost, reverted or restored, in whatever order the nodes start, and however the
+// network is split, a default or linearizable read returns the last acknowledged write or an error. The exceptions are
+// a loss that an operator has accepted, as by restoring all members, and one of which no running node can know. Even
+// then, the versions of a linearizable key keep increasing.
 func TestLostDiskSimulation(t *testing.T) {
 	testform.SkipRace(t, "each seed has one goroutine")
 	first, seeds := uint64(1), testform.Size[uint64](1, 2, 6)
@@ -43,8 +44,11 @@ func TestLostDiskSimulation(t *testing.T) {
 	for _, name := range slices.Sorted(maps.Keys(total)) {
 		t.Logf("proof: disks %s %d", name, total[name])
 	}
-	if total["seeds"] >= 100 && (total["reads after a revert"] == 0 || total["accepted losses"] == 0) {
-		t.Error("the seeds cover too little")
+	for _, name := range []string{"reads after a revert", "reads after a restore", "accepted losses", "distant nodes",
+		"restored clusters", "rejected copies", "refused mixes of backups"} {
+		if total["seeds"] >= 100 && total[name] == 0 {
+			t.Errorf("the seeds have no %s", name)
+		}
 	}
 }
 
@@ -59,11 +63,14 @@ type diskStory struct {
 	steps  []string
 
 	disks        map[*sim.Node]*diskHistory
-	losses       int // disks that were wiped or reverted
+	losses       int // disks that were wiped, reverted or restored
 	reverts      int
+	restores     int
+	backups      []clusterBackup // none unless the story restores
 	keys         []string
-	written      int            // the value of the last writes
-	acknowledged map[string]int // by key
+	written      int               // the value of the last writes
+	acknowledged map[string]int    // by key
+	versions     map[string]uint64 // the last acknowledged one of each linearizable key
 }
 
 // diskHistory is what a disk has been through, and so what its node can know.
@@ -71,6 +78,7 @@ type diskHistory struct {
 	starts  int
 	met     map[*sim.Node]int // the last start of each peer that it has seen
 	isEmpty bool
+	isCopy  bool // it was restored, and the topology does not record it
 	// revertedTo is the number of starts that a reverted disk has had. It is 0 once a peer has told the node.
 	revertedTo int
 
@@ -81,10 +89,14 @@ type diskHistory struct {
 
 func newDiskStory(t *testing.T, seed uint64, counts map[string]int) *diskStory {
 	d := &diskStory{t: t, seed: seed, rng: rand.New(rand.NewPCG(seed, 23)), counts: counts,
-		disks: map[*sim.Node]*diskHistory{}, acknowledged: map[string]int{}}
+		disks: map[*sim.Node]*diskHistory{}, acknowledged: map[string]int{}, versions: map[string]uint64{}}
 	d.s = sim.New(t, seed, func(c *sim.Setup) {
 		*c = sim.Setup{Nodes: []int{3, 5, 9}[seed%3], Replicas: 3, Moves: true, CAS: true, Length: time.Second,
-			Faults: simnet.Faults{Delay: time.Millisecond, Jitter: 3 * time.Millisecond}}
+			JudgesPeers: true, Faults: simnet.Faults{Delay: time.Millisecond, Jitter: 3 * time.Millisecond}}
+		if seed%7%3 == 2 { // round trips of 60 to 80 ms
+			c.Faults.Delay = time.Duration(30+seed%8) * time.Millisecond
+			counts["distant nodes"]++
+		}
 	})
 	for _, n := range d.s.Nodes {
 		d.disks[n] = &diskHistory{starts: 1, met: map[*sim.Node]int{}}
@@ -103,9 +115,14 @@ func (d *diskStory) failf(format string, args ...any) {
 
 func (d *diskStory) run() {
 	d.write()
-	for step := range 10 {
+	steps, scene := 10, d.loseLatestWrites
+	if d.seed%5 >= 2 && d.seed%5 <= 3 {
+		d.beginWithBackups()
+		steps, scene = 5, d.restoreOwners
+	}
+	for step := range steps {
 		if step == int(d.seed%4) {
-			d.loseLatestWrites()
+			scene()
 		} else {
 			d.change()
 		}
@@ -149,7 +166,7 @@ func (d *diskStory) note(step string, n *sim.Node) {
 	d.counts[step]++
 }
 
-// change stops, starts, wipes or reverts a node, or splits or heals the network.
+// change stops, starts, wipes, reverts or restores a node, or splits or heals the network.
 func (d *diskStory) change() {
 	n := d.s.Nodes[d.rng.IntN(len(d.s.Nodes))]
 	if d.rng.IntN(4) > 0 {
@@ -164,6 +181,8 @@ func (d *diskStory) change() {
 		d.s.HealNetwork()
 	case !n.Up:
 		d.start(n)
+	case choice == 2 && d.backups != nil:
+		d.restoreMember(n)
 	default:
 		[]func(*sim.Node){d.crash, d.snapshot, d.revert, d.wipe}[choice%4](n)
 	}
@@ -178,7 +197,7 @@ func (d *diskStory) crash(n *sim.Node) {
 
 // snapshot stops a running node for a snapshot of its disk.
 func (d *diskStory) snapshot(n *sim.Node) {
-	if h := d.disks[n]; n.Up {
+	if h := d.disks[n]; n.Up && !h.isCopy {
 		d.note("snapshots", n)
 		n.Crash()
 		image := n.Snapshot()
@@ -200,10 +219,14 @@ func (d *diskStory) revert(n *sim.Node) {
 
 // split separates n and some other nodes from the rest.
 func (d *diskStory) split(n *sim.Node) {
+	d.separate(func(a *sim.Node) bool { return a == n || d.rng.IntN(4) == 0 })
+}
+
+func (d *diskStory) separate(isApart func(*sim.Node) bool) {
 	d.s.HealNetwork()
 	side := map[*sim.Node]bool{}
 	for _, a := range d.s.Nodes {
-		if side[a] = a == n || d.rng.IntN(4) == 0; side[a] {
+		if side[a] = isApart(a); side[a] {
 			d.note("separates", a)
 		}
 	}
@@ -240,6 +263,7 @@ func (d *diskStory) witnesses(n *sim.Node, start int) []*sim.Node {
 // start starts a node. An empty one first joins through a member, as a real node does. A reverted one stays down until
 // a running node can know of the revert.
 func (d *diskStory) start(n *sim.Node) {
+	d.wipeIfRejected(n)
 	h := d.disks[n]
 	isReachable := func(m *sim.Node) bool { return m.Up && d.areConnected(n, m) }
 	join := n.Joining()
@@ -267,7 +291,7 @@ func (d *diskStory) settle() {
 	d.s.RunFor([]time.Duration{time.Second, time.Second, 15 * time.Second}[d.rng.IntN(3)])
 	for _, a := range d.s.Nodes {
 		for _, b := range d.s.Nodes {
-			if a.Up && b.Up && d.areConnected(a, b) {
+			if a.Up && b.Up && d.areConnected(a, b) && !d.disks[a].isCopy && !d.disks[b].isCopy {
 				d.disks[a].met[b] = d.disks[b].starts
 			}
 		}
@@ -295,12 +319,24 @@ func (d *diskStory) callAll(request func(key string) *wire.Op, done func(key str
 	return failed
 }
 
+func isLinearizable(key string) bool { return strings.HasPrefix(key, "atomic/") }
+
 func (d *diskStory) write() (failed int) {
 	d.written++
 	value := []byte(strconv.Itoa(d.written))
 	return d.callAll(func(key string) *wire.Op {
+		if isLinearizable(key) {
+			return &wire.Op{Kind: wire.KindChange, Key: []byte(key), Make: wire.Change{Value: value}}
+		}
 		return &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: value, Durability: lsm.Sync}
-	}, func(key string, _ []byte) {
+	}, func(key string, body []byte) {
+		if isLinearizable(key) {
+			outcome, err := wire.DecodeOutcome(body)
+			if err != nil || outcome.Version <= d.versions[key] {
+				d.failf("%s has the version %d after %d; %v", key, outcome.Version, d.versions[key], err)
+			}
+			d.versions[key] = outcome.Version
+		}
 		d.acknowledged[key] = d.written
 		d.counts["acknowledged writes"]++
 	})
@@ -322,6 +358,7 @@ func (d *diskStory) read() (failed int) {
 		}
 		d.counts["reads"]++
 		d.counts["reads after a revert"] += min(d.reverts, 1)
+		d.counts["reads after a restore"] += min(d.restores, 1)
 		d.counts["reads after several losses"] += min(d.losses/2, 1)
 	})
 }
@@ -332,7 +369,8 @@ func (d *diskStory) finish() {
 	hasAccepted := false
 	for round := 0; ; round++ {
 		for _, n := range d.s.Nodes {
-			if h := d.disks[n]; h.revertedTo > 0 && len(d.witnesses(n, h.revertedTo)) == 0 {
+			h := d.disks[n]
+			if (h.revertedTo > 0 && len(d.witnesses(n, h.revertedTo)) == 0) || (h.isCopy && round > 1) {
 				d.wipe(n)
 			}
 			d.start(n)

@@ -89,13 +89,17 @@ func (e *Env) NotLinearizable() error {
 // disk that has been superseded, not its successor: the result is false for a new disk, which
 // isFresh indicates. It is also false while the topology records no disk for the member.
 //
-// All members may have been restored from copies. In epoch 1, that of the bootstrap, no partition
-// has ever moved, so all copies agree on the owners. The result is then false, and the copies serve
-// requests. In a later epoch, a partition may have moved between the times of two copies. They must
-// then wait for a forced recovery, which checks for that; see checkDisks in package topology.
+// If all members were restored from copies, the operator has given up the later writes. In epoch 1,
+// that of the bootstrap, no partition has ever moved, so the copies agree on the owners. The result
+// is false once this node has heard from them all, and they serve requests. Until then, a silent
+// member may have later writes. In a later epoch, a partition may have moved between the times of
+// two copies. They must then wait for a forced recovery, which checks for that; see checkDisks in
+// package topology.
 func (e *Env) IsReplaced(id ring.NodeID, disk uint64, isFresh bool) bool {
 	m, _ := e.Place.Member(id)
-	return e.Place.Epoch > 1 && m.Disk != 0 && m.Disk != disk && !isFresh
+	areAllCopies := (e.AreAllCopies && e.IsRestored()) || len(e.Place.Members) == 1
+	copiesServe := e.Place.Epoch == 1 && areAllCopies
+	return !copiesServe && m.Disk != 0 && m.Disk != disk && !isFresh
 }
 
 // HasLinearizableBucket reports whether any bucket is linearizable, or is about to be. If none is,

@@ -16,15 +16,17 @@ import (
 // Env is the environment that the subsystems of one shard share. It is not safe for concurrent use.
 type Env struct {
 	// Fixed after New.
-	Config  Config
-	Off     Switches // the mechanisms that a test has disabled
-	Copied  bool     // the store was copied from a disk that was still catching up; see cluster.go
-	Self    ring.NodeID
-	Replica *replica.Replica // only for in-memory state; I/O goes through Do
-	Counts  *stats.Counts
-	Shard   uint8 // the number of this shard; see shard.go
-	shared  *shared
-	initial Config // for NewShard, because the control shard changes Config
+	Config Config
+	Off    Switches // the mechanisms that a test has disabled
+	Copied bool     // the store was copied from a disk that was still catching up; see cluster.go
+	// AreAllCopies means that every member has been found on a copy of its disk; see IsReplaced.
+	AreAllCopies bool
+	Self         ring.NodeID
+	Replica      *replica.Replica // only for in-memory state; I/O goes through Do
+	Counts       *stats.Counts
+	Shard        uint8 // the number of this shard; see shard.go
+	shared       *shared
+	initial      Config // for NewShard, because the control shard changes Config
 
 	Now Instant // time of the current step
 
