@@ -82,3 +82,22 @@ func (c *AcceptorRecovery) Sources(self ring.NodeID, owners []ring.NodeID,
 // Has reports whether an owner has closed the round as a voting acceptor. An owner that has closed
 // it as a non-voting acceptor may finish its own recovery soon.
 func (c *AcceptorRecovery) Has(id ring.NodeID) bool { return slices.Contains(c.voting, id) }
+
+// IsBlocked reports whether Sources will still fail when all reachable owners have closed the
+// round. It also applies to a recovery that has not begun.
+func (c *AcceptorRecovery) IsBlocked(self ring.NodeID, owners []ring.NodeID,
+	isLost, isReachable func(ring.NodeID) bool) bool {
+	isUnreachable := func(id ring.NodeID) bool { return id != self && !isReachable(id) }
+	if !slices.ContainsFunc(owners, isUnreachable) {
+		return false
+	}
+
+	atBest := AcceptorRecovery{voting: slices.Clone(c.voting), nonVoting: c.nonVoting}
+	for _, id := range owners {
+		if id != self && isReachable(id) && !slices.Contains(c.nonVoting, id) {
+			atBest.voting = appendUnique(atBest.voting, id)
+		}
+	}
+	_, _, ok := atBest.Sources(self, owners, isLost)
+	return !ok
+}
