@@ -42,6 +42,7 @@ type Write struct {
 	firstSent      time.Duration // of the first attempt that may have been applied
 	firstClock     *Clock        // of the node that got that attempt
 	deleted        uint64        // the timestamp that Deletes had for the key at firstSent
+	applied        uint64        // the timestamp of the first attempt, if it is known; see Resume
 }
 
 // Prepare sets the floor and the ceiling of op for the next attempt, which goes to a node with the
@@ -66,6 +67,9 @@ func (w *Write) Prepare(op *wire.Op, sharedBytes int, clock *Clock, now time.Dur
 func (w *Write) FirstSent(clock *Clock) uint64 {
 	if !w.isInDoubt() {
 		return 0
+	}
+	if w.applied != 0 {
+		return w.applied
 	}
 	millis := min(w.firstClock.before(w.firstSent), clock.before(w.firstSent), w.floor)
 	return max(millis<<16, w.deleted, 1)
@@ -98,6 +102,9 @@ func (w *Write) Abandon() {
 	w.floor = w.ceiling
 	w.doublings = min(w.doublings+1, maxDoublings)
 }
+
+// Resume makes a new call the repeat of a write that the sender has applied with a timestamp.
+func (c *Call) Resume(stamp uint64) { c.write = Write{floor: stamp>>16 + 1, applied: stamp} }
 
 // isInDoubt reports whether an attempt has been abandoned. Any error is then an unknown outcome.
 func (w *Write) isInDoubt() bool { return w.floor > 0 }

@@ -116,7 +116,8 @@ func (p *putOp) ceilingExceeded(e *env.Env, found version.Stamp) {
 
 // refusal returns the response that asks the sender to repeat the write with a ceiling above stamp.
 func (p *putOp) refusal(e *env.Env, stamp version.Stamp) []byte {
-	return sender.Refusal{MayBeApplied: p.written, Needed: uint64(stamp >> 16),
+	mayBeApplied := p.written || p.second != nil
+	return sender.Refusal{MayBeApplied: mayBeApplied, Needed: uint64(stamp >> 16),
 		WallMillis: e.Now.WallMillis}.Encode()
 }
 

@@ -35,9 +35,9 @@ func (p *putOp) assertState(e *env.Env) {
 		"a write is marked as replied once it has responded, or has a second round that will")
 	invariants.Assert(len(p.findings) == 0 || (!p.op.HasContext && p.second == nil),
 		"only the first round of a blind write has findings")
-	invariants.Assert(p.isTarget(e.Self), "the coordinator stores the write itself")
-	isOwnTarget := func(t target) bool { return t.node == e.Self && t.owner == e.Self }
-	invariants.Assert(p.op.Sloppy || p.lingering || slices.ContainsFunc(p.targets, isOwnTarget),
+	invariants.Assert(p.isTarget(e.Self) || p.isOnlySent, "the coordinator stores the write itself")
+	isOwner := slices.ContainsFunc(p.targets, p.isOwnReplica)
+	invariants.Assert(p.op.Sloppy || p.lingering || isOwner || p.isOnlySent,
 		"only a sloppy write is coordinated by a fallback replica")
 
 	for i, t := range p.targets {

@@ -32,6 +32,8 @@ type secondRound struct {
 	first     []version.Object    // the objects of the first round; indexed like putOp.keyAt
 	findings  []overwrite.Finding // of all witnesses together; indexed like first
 	hasNewDot bool                // the round takes the second form
+	// followsReplica is set unless this node has coordinated the first round as a fallback replica.
+	followsReplica bool
 }
 
 // minWitnessCheck is when a write first checks whether the witness that it awaits has stopped.
@@ -127,6 +129,7 @@ func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 // planSecondRound combines the findings of all witnesses, separately for each key.
 func (p *putOp) planSecondRound(hasNewDot bool) *secondRound {
 	r := &secondRound{findings: make([]overwrite.Finding, 1+len(p.others)), hasNewDot: hasNewDot}
+	r.followsReplica = slices.ContainsFunc(p.targets, p.isOwnReplica)
 	for i := range r.findings {
 		_, encoded := p.keyAt(i)
 		r.first = append(r.first, mustDecode(bytes.Clone(encoded)))
@@ -135,6 +138,11 @@ func (p *putOp) planSecondRound(hasNewDot bool) *secondRound {
 		r.findings[f.key] = r.findings[f.key].Merge(f.Finding)
 	}
 	return r
+}
+
+// isOwnReplica reports whether a target is this node in the role of an owner.
+func (p *putOp) isOwnReplica(t target) bool {
+	return t.node == p.mode.env.Self && t.owner == t.node
 }
 
 // highestStamp returns the highest timestamp that the round assigns, or 0 if it assigns none.

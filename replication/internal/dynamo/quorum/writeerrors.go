@@ -46,7 +46,7 @@ func (p *putOp) localWriteFailed(e *env.Env, err error) {
 		return // already reported as in doubt at the deadline
 	}
 
-	if err == replica.ErrStale && p.coordinatesAsReplica(e) {
+	if err == replica.ErrStale && (p.coordinatesAsReplica(e) || p.hasLostPartition(e)) {
 		p.begin(e) // the owners have changed since the targets were chosen
 		return
 	}

@@ -44,7 +44,7 @@ func (p *putOp) startLocalWrite(e *env.Env, isReplica bool, expires uint64) {
 
 	// A fallback replica deletes its copy of the key when it has delivered the hint, so it must not
 	// store a copy without one. It has no hint if no owner needs a fallback replica, for example if
-	// the partition has moved away from this node before a retry or a second round.
+	// the owners have returned before its second round.
 	// localWriteFailed (writeerrors.go) then forwards the write to an owner if it can, and
 	// otherwise responds with an error.
 	if !isReplica && len(w.Targets) == 0 {
