@@ -95,7 +95,8 @@ func putCommand(env *cli.Env) *cobra.Command {
 				return err
 			case c.Standalone != nil:
 				return env.PrintJSON(storedJSON{jsonform.KeyJSON(key), len(value),
-					durability.String(), base64.RawURLEncoding.EncodeToString(w.Context)})
+					durability.String(), base64.RawURLEncoding.EncodeToString(w.Context),
+					w.Version})
 			}
 			return env.PrintJSON(makeWrittenJSON(key, w))
 		}))
@@ -123,6 +124,7 @@ type storedJSON struct {
 	Bytes      int    `json:"bytes"`
 	Durability string `json:"durability"`
 	Context    string `json:"context,omitempty"`
+	Version    uint64 `json:"version,omitempty"` // in a linearizable bucket
 }
 
 // writtenJSON is the JSON result of a delete, or of a put to a cluster.
