@@ -2,7 +2,9 @@ package netquic
 
 import (
 	"context"
+	"net"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -54,7 +56,7 @@ func TestIdleCallsDoNotHoldBackOthers(t *testing.T) {
 }
 
 func TestIdleCallEndsOnlyAtASilentServer(t *testing.T) {
-	for _, latency := range []time.Duration{time.Millisecond, 40 * time.Millisecond} {
+	for _, latency := range []time.Duration{time.Millisecond, 80 * time.Millisecond} { // of a round trip
 		inSimulatedTime(t, func(t *testing.T) {
 			h := &longPoller{release: make(chan struct{})}
 			h.waiting.Add(2)
@@ -103,6 +105,53 @@ func TestIdleCallEndsOnlyAtASilentServer(t *testing.T) {
 			if len(blocking) > 0 {
 				t.Errorf("a call without another server has ended: %v", <-blocking)
 			}
+		})
+	}
+}
+
+// deafSocket discards the packets that arrive while isDeaf is set.
+type deafSocket struct {
+	net.PacketConn
+	isDeaf atomic.Bool
+}
+
+func (s *deafSocket) ReadFrom(b []byte) (int, net.Addr, error) {
+	for {
+		if n, from, err := s.PacketConn.ReadFrom(b); err != nil || !s.isDeaf.Load() {
+			return n, from, err
+		}
+	}
+}
+
+// The server hangs at each point of the heartbeat's cycle, in turn.
+func TestIdleCallLeavesADistantServerInTime(t *testing.T) {
+	const roundTrip = 80 * time.Millisecond
+	for offset := time.Duration(0); offset < time.Second; offset += 70 * time.Millisecond {
+		inSimulatedTime(t, func(t *testing.T) {
+			h := &longPoller{release: make(chan struct{})}
+			h.waiting.Add(1)
+			defer close(h.release)
+			socket := &deafSocket{PacketConn: simSocket(t, "127.0.0.1:0")}
+			c := dial(t, serve(t, h, Options{}), Options{socket: &holdingRelay{PacketConn: socket, latency: roundTrip}})
+			if err := c.Connect(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			ended := make(chan time.Time, 1)
+			go func() {
+				_, _ = c.CallIdleOnce(t.Context(), time.Now().Add(time.Minute), []byte("w"), nil)
+				ended <- time.Now()
+			}()
+			if time.Sleep(5*time.Second + offset); len(ended) > 0 {
+				t.Fatal("the call has left a server that responds")
+			}
+
+			socket.isDeaf.Store(true)
+			hungAt := time.Now()
+			if took := (<-ended).Sub(hungAt); took > 1400*time.Millisecond {
+				t.Errorf("offset %v: the call ends %v after the last packet", offset, took)
+			}
+			socket.isDeaf.Store(false)
+			time.Sleep(3 * time.Second)
 		})
 	}
 }

@@ -112,9 +112,10 @@ func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, conn *
 	a.request = op.AppendTo(a.request[:0])
 	// If the node is slow, later requests try other nodes first. This request keeps waiting,
 	// because the node may already be executing it. A write that awaits all replicas is exempt: it
-	// is slow if any one of them is. So is a watcher that waits for changes.
+	// is slow if any one of them is. So is a watcher, which waits for changes, and for the journals
+	// of all members.
 	var now time.Time
-	if op.AwaitReplicas || op.Kind == wire.KindAwait {
+	if op.AwaitReplicas || op.Kind == wire.KindAwait || op.Kind == wire.KindJournal {
 		now = time.Now()
 	} else {
 		now = conn.inFlight.begin(a, op.Key)
