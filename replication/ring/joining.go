@@ -57,9 +57,9 @@ func (t *Topology) join(c Change) error {
 			c.Node, m.Addr, c.Addr)
 	}
 
-	// Version 2 completes the bootstrap, for which every member has started. One that is empty
-	// later has lost a disk, even if that had yet to be recorded.
-	hadDisk := m.Disk != 0 || (c.Empty && t.Version > 2)
+	// No change is made before every initial member has started. One that is empty has therefore
+	// lost a disk, even if that had yet to be recorded.
+	hadDisk := m.Disk != 0 || c.Empty
 	t.setDisk(m, Disk{ID: c.Disk, IsCatchingUp: c.Empty}, hadDisk)
 	if err := m.setAddresses(c); err != nil {
 		return err

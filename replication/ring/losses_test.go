@@ -73,18 +73,16 @@ func TestAcceptanceCoversOnlyThePlannedLoss(t *testing.T) {
 
 // The members' disks are recorded a moment after the bootstrap. Two that were lost before then passed for first disks.
 func TestDisksThatWereNeverRecordedCountAsLost(t *testing.T) {
-	for bootstrapped, version := range map[bool]uint64{false: 1, true: 2} {
-		topo := Bootstrap(mustPlace(t, someMembers(5, 1), 3), 1, "")
-		topo.Level, topo.Version = Features, version
-		for i, id := range []NodeID{"n3", "n4"} {
-			var err error
-			join := Change{Do: Join, Node: id, Disk: uint64(20 + i), Empty: true, Level: Features}
-			if topo, err = topo.With(join); err != nil {
-				t.Fatal(err)
-			}
+	topo := Bootstrap(mustPlace(t, someMembers(5, 1), 3), 1, "")
+	topo.Level = Features
+	for i, id := range []NodeID{"n3", "n4"} {
+		var err error
+		join := Change{Do: Join, Node: id, Disk: uint64(20 + i), Empty: true, Level: Features}
+		if topo, err = topo.With(join); err != nil {
+			t.Fatal(err)
 		}
-		if hasLoss := topo.Losses.Count() > 0; hasLoss != bootstrapped {
-			t.Errorf("from version %d, %d partitions are lost", version, topo.Losses.Count())
-		}
+	}
+	if topo.Losses.Count() == 0 {
+		t.Error("no partition is lost")
 	}
 }

@@ -38,8 +38,9 @@ import (
 // topology between the polls, and none can have obtained one from the others.
 //
 // A bootstrap begins with the first topology, which has version 1 and names the initial members.
-// It has the highest feature level that all of them allow. The bootstrap is incomplete until they
-// have agreed on version 2.
+// It has the highest feature level that all of them allow, and the disks on which they have
+// confirmed, so that any later disk is known to replace a lost one. The bootstrap is incomplete
+// until they have agreed on version 2.
 //
 // A caller is a member of a running cluster that connects to this node as its peer, which shows
 // that the cluster exists. If it calls only after the bootstrap, the new cluster stops serving; see
@@ -98,8 +99,8 @@ func (s *settings) checkInitial() error {
 }
 
 // newTopology returns the first topology of a new cluster of the listed nodes, with the addresses,
-// zones and weights that they have reported. Its ID is random, so that members and clients of an
-// earlier cluster with the same settings do not mistake it for their own.
+// zones, weights and disks that they have reported. Its ID is random, so that members and clients
+// of an earlier cluster with the same settings do not mistake it for their own.
 func (s *settings) newTopology(listed []ring.Member,
 	empty map[ring.NodeID]emptyNode) (*ring.Topology, error) {
 	var members []ring.Member
@@ -108,7 +109,7 @@ func (s *settings) newTopology(listed []ring.Member,
 		n := empty[m.ID]
 		level = min(level, n.Level)
 		members = append(members, ring.Member{ID: m.ID, Addr: cmp.Or(n.Addr, m.Addr),
-			ClientAddr: n.ClientAddr, Zone: n.Zone, Weight: n.Weight})
+			ClientAddr: n.ClientAddr, Zone: n.Zone, Weight: n.Weight, Disk: n.Disk})
 	}
 	return firstTopology(members, cmp.Or(s.Replicas, defaultReplicas), ring.WithAtomic(s.Buckets),
 		rand.Uint64(), level)
@@ -116,6 +117,11 @@ func (s *settings) newTopology(listed []ring.Member,
 
 func firstTopology(members []ring.Member, replicas int, buckets string,
 	clusterID, level uint64) (*ring.Topology, error) {
+	if !ring.HasNewFeatures(level) { // a node of version 1.2 derives this topology without disks
+		for i := range members {
+			members[i].Disk = 0
+		}
+	}
 	place, err := firstPlacement(members, replicas)
 	if err != nil {
 		return nil, err
@@ -137,7 +143,7 @@ func firstTopologyOf(r *wire.Ring, m *wire.ClusterMembers) (*ring.Topology, erro
 	var members []ring.Member
 	for _, x := range m.Members {
 		members = append(members, ring.Member{ID: x.ID, Addr: x.Addr, ClientAddr: x.ClientAddr,
-			Zone: x.Zone, Weight: x.Weight})
+			Zone: x.Zone, Weight: x.Weight, Disk: x.Disk})
 	}
 	return firstTopology(members, m.Replicas, m.Buckets, clusterID, r.Level)
 }

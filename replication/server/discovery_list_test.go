@@ -2,7 +2,9 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"log/slog"
 	"strings"
 	"testing"
 	"time"
@@ -138,6 +140,41 @@ func TestLostMajorityOfVotersDoesNotRejoinByItself(t *testing.T) {
 			t.Errorf("the node has rejoined, or has failed with %v", pod.err)
 		case <-time.After(requestTimeout):
 		}
+	}
+}
+
+// The third node stops after its confirmation, so the bootstrap stays incomplete. The disk with which the second
+// returned passed for its first one.
+func TestDiskThatIsLostDuringTheBootstrapDoesNotCount(t *testing.T) {
+	p := newListedSet(t)
+	stopping := p.observer()
+	stopping.s = newSettings(p.config(2))
+	stopping.log = slog.New(slog.DiscardHandler)
+	var err error
+	stopping.db, err = lsm.Open(p.config(2).Dir, lsm.Options{})
+	check(t, err)
+	check(t, stopping.identify())
+	session, err := stopping.startSession(t.Context())
+	check(t, err)
+	pods := []*testPod{p.start(0), p.start(1)}
+	p.opened(pods[0])
+	check(t, errors.Join(session.end(), stopping.db.Close()))
+	put(t, p.opened(pods[1]), "key")
+
+	for _, pod := range pods {
+		pod.stop()
+	}
+	p.wipe(0)
+	pods[1] = p.start(1)
+	p.opened(pods[1])
+	p.opened(p.start(0))
+	pods[1].stop()
+	p.wipe(1)
+	p.opened(p.start(1))
+	last := p.opened(p.start(2))
+	p.await("the end of the bootstrap", func() bool { h := last.Status().Health; return !h.VotersChanging })
+	if last.Status().Health.Losses == 0 {
+		t.Error("no loss is reported")
 	}
 }
 

@@ -40,6 +40,7 @@ type emptyNode struct {
 	ClientAddr string      `json:"client_addr,omitempty"`
 	Zone       string      `json:"zone,omitempty"`
 	Weight     int         `json:"weight,omitempty"`
+	Disk       uint64      `json:"disk,omitempty,string"`
 	Level      uint64      `json:"level,omitempty"` // allowed feature level; 0 from version 1.2
 }
 
@@ -67,8 +68,12 @@ type emptySession struct {
 // startSession binds the node's port and serves emptyQuery on it.
 func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error) {
 	s := c.s
+	disk, err := c.db.Hooks().DiskNumber()
+	if err != nil {
+		return nil, err
+	}
 	self := emptyNode{Session: rand.Uint64() | 1, ID: ring.NodeID(s.ID), Addr: s.Advertise,
-		ClientAddr: s.AdvertiseClients, Zone: s.Zone, Weight: s.Weight,
+		ClientAddr: s.AdvertiseClients, Zone: s.Zone, Weight: s.Weight, Disk: disk,
 		Level: ring.AllowedLevel(s.holdsLevel())}
 	body, err := json.Marshal(self)
 	if err != nil {

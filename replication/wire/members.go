@@ -55,6 +55,8 @@ type MemberState struct {
 	Bytes      int64       `json:"bytes"` // size of its partitions, if known
 	Voter      bool        `json:"voter"` // it votes on topology changes
 	DiskFull   bool        `json:"disk_full,omitempty"`
+	// Disk is the disk ID of an initial member while the bootstrap is incomplete, and otherwise 0.
+	Disk uint64 `json:"disk,omitempty,string"`
 	// VersionBound is at least every version of a linearizable key that the member has accepted, or
 	// 0 if it is unknown. A node reports only its own, for a request with OnlyPlan and no change.
 	VersionBound uint64 `json:"version_bound,omitempty"`

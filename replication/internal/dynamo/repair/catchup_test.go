@@ -81,16 +81,12 @@ func TestEmptyDiskDoesNotCountInStrictQuorum(t *testing.T) {
 	}
 }
 
-// A new cluster serves requests immediately, even if one of its nodes never starts.
+// A new cluster serves requests immediately, even if one of its nodes stops before it has the first topology.
 func TestNewClusterServes(t *testing.T) {
 	for _, missing := range []int{0, 1} {
-		s := sim.New(t, 1, func(c *sim.Setup) {
-			*c = sim.Setup{Nodes: 3, Replicas: 3, Length: time.Second,
-				Faults: simnet.Faults{Delay: 200 * time.Microsecond}}
-		})
-		for _, n := range s.Nodes[:missing] {
-			n.Crash()
-			n.Disk = s.NewDisk()
+		s := sim.DiscoveredCluster(t, 3)
+		for _, n := range s.Nodes[missing:] {
+			n.Start()
 		}
 		s.Net.Run(time.Second + time.Duration(missing)*15*time.Second)
 		for i, n := range s.Nodes[missing:] {
@@ -110,6 +106,36 @@ func TestNewClusterServes(t *testing.T) {
 				t.Errorf("%s is behind in %d partitions", n.ID, len(repair.Inspect(n.Core.Repair).Awaited))
 			}
 		}
+	}
+}
+
+// One of five initial members has stopped, so the bootstrap is incomplete. A new disk then counted like a first one.
+func TestEmptyDiskAwaitsAnOwnerDuringTheBootstrap(t *testing.T) {
+	s := sim.DiscoveredCluster(t, 5)
+	owners, others := s.Owners("k0")
+	wiped, down, stale := owners[0], owners[1], owners[2]
+	for _, n := range []*sim.Node{wiped, down, others[0]} {
+		n.Start()
+	}
+	s.RunFor(20 * time.Second)
+	if _, err := s.Put(wiped, "k0", "v", ring.Quorum, true); err != nil {
+		t.Fatal(err)
+	}
+	wiped.Crash()
+	down.Crash()
+	others[0].Crash() // it has a hint
+	wiped.Disk = s.NewDisk()
+	wiped.Start()
+	stale.Start()
+	s.RunFor(30 * time.Second)
+	if _, missed := readAndScan(s, stale, false); missed > 0 {
+		t.Fatal("an acknowledged key is denied")
+	}
+
+	down.Start()
+	s.RunFor(5 * time.Second)
+	if failed, missed := readAndScan(s, wiped, false); failed+missed > 0 || wiped.Core.Env.Known.Version != 1 {
+		t.Errorf("%d requests fail, and %d miss the key, in version %d", failed, missed, wiped.Core.Env.Known.Version)
 	}
 }
 
