@@ -67,6 +67,18 @@ func (t *Topology) join(c Change) error {
 	return t.checkDisk(c.Node, c.Disk)
 }
 
+// AdmitsUnrecorded reports whether the node of a valid Join may start with t before the change is
+// made. That is so for a member that has nothing to record but an empty disk: it has no vote, and
+// its peers find the partitions that are lost with its previous disk by themselves.
+func (t *Topology) AdmitsUnrecorded(c Change) bool {
+	at, isMember := t.member(c.Node)
+	if c.Do != Join || !c.Empty || !isMember || !HasNewFeatures(t.Level) {
+		return false
+	}
+	m := t.Members[at]
+	return m.Disk != 0 && m.setAddresses(c) == nil && m == t.Members[at]
+}
+
 // freeAddress lets a joining node take the address of a member that was declared dead. The address
 // of any other member is refused.
 func (t *Topology) freeAddress(c Change) error {

@@ -120,20 +120,22 @@ func TestEmptyNodeLearnsTheIDOfAnEarlierCluster(t *testing.T) {
 	}
 }
 
-// Two of three members had lost their disks. They rejoined without a vote, and the cluster served
-// the outdated values of the third, although no operator had accepted a loss.
-func TestLostMajorityOfVotersDoesNotRejoinByItself(t *testing.T) {
+// Below the newest feature level, the members cannot tell which partitions are lost. Two of three that had lost their
+// disks rejoined without a vote, and the cluster served the outdated values of the third.
+func TestLostMajorityOfVotersDoesNotRejoinBelowTheFeatureLevel(t *testing.T) {
 	p := newListedSet(t)
+	p.held = 0
 	for i, pod := range p.bootstrap()[1:] {
 		pod.stop()
 		p.wipe(i + 1)
 	}
 
+	const command = "kvd node recover --dead n1,n2 --accept-loss"
 	observer := p.observer()
 	for i, pod := range []*testPod{p.start(1), p.start(2)} {
 		p.await("the advice to clients and in the log", func() bool {
 			_, err := observer.membersAt(t.Context(), p.addrs[i+1])
-			return strings.Contains(fmt.Sprint(err), "kvd node recover") && pod.hasLogged("kvd node recover")
+			return strings.Contains(fmt.Sprint(err), command) && pod.hasLogged("kvd node recover --dead n")
 		})
 		select {
 		case <-pod.opened:
@@ -200,7 +202,7 @@ func TestEmptyNodeJoinsWhenAMajorityReturns(t *testing.T) {
 	p.wipe(2)
 
 	pod := p.start(2)
-	p.await("an attempt to join", func() bool { return pod.hasLogged("kvd node recover") })
+	p.await("an attempt to join", func() bool { return pod.hasLogged("starting before the voters") })
 	p.opened(p.start(1))
 	wantKey(t, p.opened(pod), "key")
 }

@@ -7,23 +7,38 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"kvd/lsm/shellword"
 	"kvd/netquic"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
 // A node that is no member yet refuses all clients, and tells them what it waits for.
 
-// What ends the wait of a node that looks for its cluster, and of one that asks to join it.
+// What ends the wait of a node that looks for its cluster.
 const (
 	discoveryAdvice = "start a member of the existing cluster, or, for a new cluster, all nodes " +
 		"of --cluster and --join"
-	rejoinAdvice = "start the members of that cluster; " + rebuildAdvice
-	joinAdvice   = "start the members that are down; if most voters or their disks are lost, run " +
-		"on a member: kvd node recover --dead VOTERS --accept-loss, with the lost voters that " +
-		"kvd health lists there; " + rebuildAdvice
+	rejoinAdvice  = "start the members of that cluster; " + rebuildAdvice
 	rebuildAdvice = "to build a new cluster instead, stop the old members and restart this node " +
 		"on an empty data directory"
 )
+
+// joinAdvice says what ends the wait of the node self, which asks to join the members m.
+func joinAdvice(m *wire.ClusterMembers, self ring.NodeID) string {
+	var absent []string
+	for _, x := range m.Members {
+		if x.Voter && (x.ID == self || x.Alive != "alive") {
+			absent = append(absent, string(x.ID))
+		}
+	}
+	advice := "start the members that are down; "
+	if absent != nil {
+		advice += "if most voters or their disks are lost, run on a member: kvd node recover " +
+			"--dead " + shellword.Quote(strings.Join(absent, ",")) + " --accept-loss; "
+	}
+	return advice + rebuildAdvice
+}
 
 const waitingText = " is waiting for its cluster" // wire value
 

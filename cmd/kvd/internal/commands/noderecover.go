@@ -31,8 +31,8 @@ dead can rejoin only with an empty data directory. If the command is
 interrupted, run it again.
 
 The command also accepts the loss of any disks that members have replaced, as
-"kvd node accept-loss" does. List a voter in --dead if it waits to join with an
-empty disk.
+"kvd node accept-loss" does. List an emptied voter in --dead only if it still
+waits to join.
 
 Also run this command, without --dead, after restoring all nodes of a cluster
 from checkpoints or from a backup. See docs/operations.md.`,

@@ -39,7 +39,8 @@ func (s *Node) Issues(now time.Time) []Issue {
 		v := clusterFromGossip(s, now)
 		all = slices.Concat(all, catchUpIssues(s.name(), s.Health, v.isUp), v.clockIssues())
 		if s.Health.Losses > 0 {
-			all = append(all, lossIssue(s.Health.Losses, "the command that kvd health names"))
+			all = append(all, lossIssue(s.Health.Losses, "sloppy or for a cache",
+				"the command that kvd health names"))
 		}
 	}
 	if s.Engine.Damaged > 0 {

@@ -83,8 +83,14 @@ func (v *Cluster) voterIssues() []Issue {
 		what += fmt.Sprintf(" and %s cannot vote after a disk replacement", joinNodes(newDisk))
 	}
 	return []Issue{{Warning, "", what + ", so the topology cannot be changed",
-		"restart the voters; if they or their disks are lost, run kvd node recover --dead " +
-			strings.ReplaceAll(joinNodes(down), " ", "") + " --accept-loss"}}
+		recoveryAdvice(down)}}
+}
+
+// recoveryAdvice is for a cluster that lacks the voters down. They may be running, because a node
+// that waits to join looks like one that is down.
+func recoveryAdvice(down []ring.NodeID) string {
+	return "start those that are stopped; if they or their disks are lost, run kvd node recover " +
+		"--dead " + strings.ReplaceAll(joinNodes(down), " ", "") + " --accept-loss"
 }
 
 // voterChangeIssues reports a change of the voters in progress. Losing another disk before it

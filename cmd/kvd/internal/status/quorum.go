@@ -54,17 +54,17 @@ func (v *Cluster) lossIssues() []Issue {
 	if v.losses() == 0 {
 		return nil
 	}
-	command := "kvd node accept-loss"
+	// Caches continue only once the voters have recorded the new disks.
 	if n, _, newDisk := v.voters(); n > 0 && 2*len(newDisk) >= n {
-		command = "kvd node recover"
+		return []Issue{lossIssue(v.losses(), "sloppy", "kvd node recover")}
 	}
-	return []Issue{lossIssue(v.losses(), command)}
+	return []Issue{lossIssue(v.losses(), "sloppy or for a cache", "kvd node accept-loss")}
 }
 
-func lossIssue(partitions int, command string) Issue {
+func lossIssue(partitions int, spared, command string) Issue {
 	return Issue{Critical, "", fmt.Sprintf("a majority of the replicas of %s lost their disks, so "+
-		"acknowledged writes may be gone, and requests for their keys fail unless they are sloppy "+
-		"or for a cache", display.Plural(partitions, "partition")),
+		"acknowledged writes may be gone, and requests for their keys fail unless they are %s",
+		display.Plural(partitions, "partition"), spared),
 		"to continue with the data that remains, run " + command}
 }
 
@@ -79,13 +79,16 @@ func (v *Cluster) quorumIssues() []Issue {
 	countsOrIsLost := func(id ring.NodeID, part ring.Partition) bool {
 		return hasLosses || v.countsInQuorum(id, part)
 	}
+	restart := "restart these nodes"
+	if _, down, _ := v.voters(); len(down) > 0 && len(v.voterIssues()) > 0 {
+		restart = recoveryAdvice(down)
+	}
 	for _, x := range []struct {
 		works    replicaTest
 		what, do string
 	}{
 		{whole(v.isUp), "too many replicas of %s are down (%s), so quorum requests for " +
-			"their keys fail, unless they are sloppy, and sloppy reads may be stale",
-			"restart these nodes"},
+			"their keys fail, unless they are sloppy, and sloppy reads may be stale", restart},
 		{whole(v.takesWrites), "too many replicas of %s refuse writes (%s), so quorum writes " +
 			"may fail", "fix the issue reported for each of these nodes"},
 		{v.reachesQuorum(), "too many replicas of %s cannot reach each other (%s), so quorum " +
