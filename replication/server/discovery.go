@@ -54,10 +54,13 @@ const (
 	firstPollWarning = 5 * time.Second
 )
 
-// callerWait is how long the first node listens for members that are in neither setting before it
-// bootstraps. It exceeds the pause between two attempts of a node to reach a member, in which a
-// second cluster would deny the keys of one that is running. Tests shorten it.
-var callerWait = 4 * time.Second
+// callerWait is how long a node listens for members that are in neither setting before it confirms.
+// It exceeds the pause between two attempts of a node to reach a member, in which a second cluster
+// would deny the keys of one that is running. Each node must wait, because the members may know or
+// reach only one of them. Tests shorten it.
+var callerWait = defaultCallerWait
+
+const defaultCallerWait = 4 * time.Second
 
 // splitInitial copies the member list to s.initial. Without Join, the list also stays in s.Cluster,
 // where it overrides the recorded addresses of the members at every start. With Join, a node finds
@@ -261,25 +264,29 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 // isFirstStart means that no member can know this node, so that it need not wait for callers.
 func (c *memberStartup) awaitCluster(ctx context.Context, listed []ring.Member,
 	isFirstStart bool) (member string, empty map[ring.NodeID]emptyNode, err error) {
-	session, err := c.startSession(ctx)
+	session, err := c.startSession(ctx, isFirstStart)
 	if err != nil {
 		return "", nil, err
 	}
 	defer func() { err = errors.Join(err, session.end()) }()
+	return c.pollUntilDecided(ctx, session, listed)
+}
 
+// pollUntilDecided is awaitCluster within a session.
+func (c *memberStartup) pollUntilDecided(ctx context.Context, session *emptySession,
+	listed []ring.Member) (member string, empty map[ring.NodeID]emptyNode, err error) {
 	// The node needs no poll of itself, which may be unable to reach its own listed address.
 	others := slices.DeleteFunc(slices.Clone(listed), func(m ring.Member) bool {
 		return m.ID == session.self.ID
 	})
-	began := time.Now()
 	// Warnings repeat once a minute (joinReminder). The time of the last one is backdated, so that
 	// the first comes after firstPollWarning.
-	warned := began.Add(firstPollWarning - joinReminder)
+	warned := time.Now().Add(firstPollWarning - joinReminder)
 	var previous map[ring.NodeID]emptyNode
 	callers := strings.Fields(c.former)
 	for pause := firstPollPause; ; pause = min(2*pause, lastPollPause) {
-		hasListened := isFirstStart || time.Since(began) >= callerWait
-		member, results := c.poll(ctx, others, slices.Concat(c.seeds, callers))
+		hasListened := session.hasListened()
+		member, results := session.poll(ctx, others, slices.Concat(c.seeds, callers))
 		if member != "" {
 			return member, nil, nil
 		}
@@ -301,7 +308,7 @@ func (c *memberStartup) awaitCluster(ctx context.Context, listed []ring.Member,
 			// meanwhile.
 			return "", empty, nil
 		default:
-			pause = max(min(pause, callerWait-time.Since(began)), firstPollPause)
+			pause = max(min(pause, time.Until(session.listensUntil)), firstPollPause)
 		}
 
 		previous = empty

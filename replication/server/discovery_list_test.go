@@ -156,7 +156,7 @@ func TestDiskThatIsLostDuringTheBootstrapDoesNotCount(t *testing.T) {
 	stopping.db, err = lsm.Open(p.config(2).Dir, lsm.Options{})
 	check(t, err)
 	check(t, stopping.identify())
-	session, err := stopping.startSession(t.Context())
+	session, err := stopping.startSession(t.Context(), true)
 	check(t, err)
 	pods := []*testPod{p.start(0), p.start(1)}
 	p.opened(pods[0])

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"kvd/lsm/vfs"
 	"kvd/netquic"
@@ -63,10 +64,31 @@ type emptySession struct {
 	callers  chan string  // receives the addresses of the members that call
 	isKnown  atomic.Bool  // a cluster has this node as a member, so it confirms nothing
 	end      func() error // closes the port
+
+	listensUntil time.Time // see callerWait
+	// poll is memberStartup.poll, unless the network is simulated.
+	poll func(ctx context.Context, listed []ring.Member, seeds []string) (string, []pollResult)
 }
 
+// newSession returns a session that has no port yet.
+func (c *memberStartup) newSession(self emptyNode, isFirstStart bool) *emptySession {
+	body, _ := json.Marshal(self) // it has only strings and integers
+	session := &emptySession{callers: make(chan string, 1), self: self, poll: c.poll,
+		waiting:  &waiting{s: c.s},
+		response: append([]byte{byte(wire.StatusOK)}, body...), end: func() error { return nil }}
+	if !isFirstStart {
+		session.listensUntil = time.Now().Add(callerWait)
+	}
+	session.isKnown.Store(c.former != "")
+	session.waiting.explain(nil, discoveryAdvice)
+	return session
+}
+
+func (s *emptySession) hasListened() bool { return !time.Now().Before(s.listensUntil) }
+
 // startSession binds the node's port and serves emptyQuery on it.
-func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error) {
+func (c *memberStartup) startSession(ctx context.Context,
+	isFirstStart bool) (*emptySession, error) {
 	s := c.s
 	disk, err := c.db.Hooks().DiskNumber()
 	if err != nil {
@@ -75,19 +97,11 @@ func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error)
 	self := emptyNode{Session: rand.Uint64() | 1, ID: ring.NodeID(s.ID), Addr: s.Advertise,
 		ClientAddr: s.AdvertiseClients, Zone: s.Zone, Weight: s.Weight, Disk: disk,
 		Level: ring.AllowedLevel(s.holdsLevel())}
-	body, err := json.Marshal(self)
-	if err != nil {
-		return nil, err
-	}
 
-	session := &emptySession{callers: make(chan string, 1), self: self,
-		waiting:  &waiting{s: s},
-		response: append([]byte{byte(wire.StatusOK)}, body...), end: func() error { return nil }}
-	session.isKnown.Store(c.former != "")
-	session.waiting.explain(nil, discoveryAdvice)
 	s.Listen = cmp.Or(s.Listen, s.Advertise)
 	if s.Listen == "" {
-		return session, nil // the node chooses its port when it joins, so no other node polls it
+		// The node chooses its port when it joins, so no other node polls it.
+		return c.newSession(self, isFirstStart), nil
 	}
 	if err := awaitHostName(ctx, s.Listen, c.log); err != nil {
 		return nil, err
@@ -96,6 +110,7 @@ func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error)
 		return nil, err
 	}
 
+	session := c.newSession(self, isFirstStart) // members can call from now on
 	if _, err := c.server.StartPeers(netquic.PeerOptions{}, session); err != nil {
 		closeTransport(c.server)
 		return nil, err
@@ -105,10 +120,14 @@ func (c *memberStartup) startSession(ctx context.Context) (*emptySession, error)
 }
 
 func (s *emptySession) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
-	if bytes.Equal(req, emptyQuery) && !s.isKnown.Load() {
-		return append(dst, s.response...), nil
+	switch {
+	case !bytes.Equal(req, emptyQuery) || s.isKnown.Load():
+		return s.waiting.Call(ctx, req, dst)
+	case !s.hasListened():
+		// The usual refusal quotes those of the other nodes, and would grow with each poll.
+		return wire.AppendError(dst, waitingError("it first listens for a running cluster")), nil
 	}
-	return s.waiting.Call(ctx, req, dst)
+	return append(dst, s.response...), nil
 }
 
 var _ netquic.PeerGate = (*emptySession)(nil)

@@ -70,7 +70,8 @@ var forbiddenImports = []struct{ from, to string }{
 const (
 	deterministic = `^(compaction|lsm/kv|lsm/roundtrip|lsm/internal/(manifest|walfile)|` +
 		`replication(/(ring|version|wire|fields|localtxn))?|` +
-		`replication/internal/(dynamo/(gossip|quorum|repair|verdict)|cas|register|core|member/(env|peergate|topology)|` +
+		`replication/internal/(dynamo/(gossip|quorum|repair|verdict)|cas|register|core|` +
+		`member/(env|peergate|topology)|` +
 		`linear|linear/(attempt|floor)|feed|feed/feedserver|sender|sim|sim/\w+))/\w+\.go$|` +
 		`^(lsm/batch|lsm/procs/controller|replication/stats/(throttle|counts|health)|` +
 		`replication/node/(destination|layout)|` +
