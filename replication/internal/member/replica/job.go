@@ -67,6 +67,27 @@ func NewSyncedJob(name Job, run func(Store) error, done func(error)) *Work {
 	return NewJob(name, run, done).synced()
 }
 
+// JoinJobs returns a job that runs several of the same kind in turn, so that they share a sync. It
+// stops at an error, and calls all continuations with the same outcome, and then done.
+func JoinJobs(jobs []*Work, done func(error)) *Work {
+	run := func(r *Replica, w *Work) error {
+		for _, job := range jobs {
+			if err := job.run(r, w); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	joined := newJob(jobs[0].Job, run, func(err error) {
+		for _, job := range jobs {
+			job.done(err)
+		}
+		done(err)
+	})
+	joined.Durability = jobs[0].Durability
+	return joined
+}
+
 func newJob(name Job, run func(*Replica, *Work) error, done func(error)) *Work {
 	return &Work{Kind: WorkJob, Job: name, Durability: lsm.NoSync, run: run, done: done}
 }

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// historyPause is the least time between two writes of a history, and of the sightings.
+	// historyPause is the least time between two writes of the history and the sightings.
 	historyPause = time.Second
 	// maxSightings limits the disks of one peer that are remembered. An image can be that of an
 	// earlier disk, as when a node is reverted to the same snapshot twice.
@@ -23,9 +23,10 @@ const (
 //
 // Each disk has a history of positions; see replica.History. A node stores a new position when it
 // first reaches a peer after a start, and once in each historyPause in which it has written. It
-// then announces the position, and each peer stores it as a sighting. When two nodes connect, each
-// tells the other its sightings of it, before the connection delivers any message. A node whose
-// history lacks one of them has been reverted, and isolates itself; see revert.go.
+// then announces the position (historygossip.go), and each peer stores it as a sighting. When two
+// nodes connect, each tells the other its sightings of it, before the connection delivers any
+// message. A node whose history lacks one of them has been reverted, and isolates itself; see
+// revert.go.
 //
 // A position is announced only when it is durable, so no crash can remove it from the history, and
 // no clock takes part in the comparison. A start after a revert jumps over the lost positions, so
@@ -36,10 +37,13 @@ type Histories struct {
 	own        replica.History // it is durable
 	hasJumped  bool            // own has a position of this start
 	changes    uint64          // countChanges before the latest position was stored
-	ownWrite   pacedWrite
+	advancedAt time.Duration   // when it was
 	sightings  []replica.Sighting
 	hasUnsaved bool // sightings has changed since its last write began
-	peersWrite pacedWrite
+	write      pacedWrite
+
+	spreadUntil map[uint64]time.Duration // by disk, until when its sighting is passed on
+	notes       []byte                   // memory for gossipNotes
 
 	revert revert
 }
@@ -73,6 +77,7 @@ func (h *Histories) init(e *env.Env) {
 	if past.Revert.IsFound {
 		h.Isolate()
 	}
+	h.spreadUntil = make(map[uint64]time.Duration)
 }
 
 // SightingsOf returns what this node must tell a peer that connects.
@@ -103,26 +108,36 @@ func (h *Histories) needsPosition() bool {
 	return isPossible && hasPeer && (!h.hasJumped || h.changes != h.countChanges())
 }
 
-func (h *Histories) nextWake() time.Duration {
-	return min(h.ownWrite.due(h.needsPosition()), h.peersWrite.due(h.hasUnsaved), h.revertWake())
+func (h *Histories) writeDue() time.Duration {
+	return h.write.due(h.hasUnsaved || h.needsPosition())
 }
 
+func (h *Histories) nextWake() time.Duration { return min(h.writeDue(), h.revertWake()) }
+
 func (h *Histories) tick() {
-	now := h.env.Now.Since
-	if now >= h.ownWrite.due(h.needsPosition()) {
-		h.advance()
-	}
-	if now >= h.peersWrite.due(h.hasUnsaved) {
-		h.hasUnsaved = false
-		h.env.Do(replica.StoreSightings(h.sightings, h.peersWrite.begin(now, func(err error) {
-			h.hasUnsaved = h.hasUnsaved || err != nil
-		})))
+	if h.env.Now.Since >= h.writeDue() {
+		h.store()
 	}
 	h.tickRevert()
 }
 
-// advance stores the next position, and then announces it.
-func (h *Histories) advance() {
+// store writes the next position and the sightings, as far as they are needed, with one sync.
+func (h *Histories) store() {
+	var jobs []*replica.Work
+	if h.needsPosition() {
+		jobs = append(jobs, h.advance())
+	}
+	if h.hasUnsaved {
+		h.hasUnsaved = false
+		jobs = append(jobs, replica.StoreSightings(h.sightings, func(err error) {
+			h.hasUnsaved = h.hasUnsaved || err != nil
+		}))
+	}
+	h.env.Do(replica.JoinJobs(jobs, h.write.begin(h.env.Now.Since, func(error) {})))
+}
+
+// advance returns the job that stores the next position, and then announces it.
+func (h *Histories) advance() *replica.Work {
 	e := h.env
 	next := h.own
 	if h.hasJumped {
@@ -134,17 +149,19 @@ func (h *Histories) advance() {
 	}
 
 	changes := h.countChanges()
-	e.Do(replica.StoreHistory(next, h.ownWrite.begin(e.Now.Since, func(err error) {
+	return replica.StoreHistory(next, func(err error) {
 		if err != nil {
 			return
 		}
 		h.own = next
-		h.hasJumped = true
 		h.changes = changes
-		for _, m := range e.Place.Members {
-			h.Announce(m.ID)
+		peers := h.peersToTell()
+		h.hasJumped = true
+		h.advancedAt = e.Now.Since
+		for _, id := range peers {
+			h.Announce(id)
 		}
-	})))
+	})
 }
 
 // Announce sends the latest position to a peer, if that is connected.
@@ -172,8 +189,10 @@ func (h *Histories) sight(id ring.NodeID, disk, position uint64) {
 			func(s replica.Sighting) bool { return s == all[0] })
 	}
 	h.hasUnsaved = true
-	if isNewStart := position>>32 != before>>32; isNewStart {
-		h.peersWrite.next = 0
+	if isNewStart := startOf(position) != startOf(before); isNewStart {
+		h.write.next = 0
+	} else {
+		h.spread(disk)
 	}
 }
 
