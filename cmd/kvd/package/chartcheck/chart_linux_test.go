@@ -258,7 +258,7 @@ func (c *cluster) loseInitialMembers() {
 	c.wantWaiting(0)
 	c.start(3, 4)
 	c.await(func() string {
-		out, err := c.exec(3, "node", "recover", "--dead", "kvd-0,kvd-1,kvd-2", "--accept-loss", "--yes")
+		out, err := c.exec(3, "node", "recover", "--yes")
 		if err != nil {
 			return out
 		}
