@@ -79,6 +79,12 @@ func (c *AcceptorRecovery) Sources(self ring.NodeID, owners []ring.NodeID,
 	return from, keepsOwn, true
 }
 
+// CoversEveryMajority reports whether each majority of the owners includes one that has closed the
+// round as a voting acceptor.
+func (c *AcceptorRecovery) CoversEveryMajority(owners []ring.NodeID) bool {
+	return len(slices.DeleteFunc(slices.Clone(owners), c.Has)) <= len(owners)/2
+}
+
 // Has reports whether an owner has closed the round as a voting acceptor. An owner that has closed
 // it as a non-voting acceptor may finish its own recovery soon.
 func (c *AcceptorRecovery) Has(id ring.NodeID) bool { return slices.Contains(c.voting, id) }

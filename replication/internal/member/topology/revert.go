@@ -132,12 +132,17 @@ func (h *Histories) holders(part ring.Partition) []ring.NodeID {
 // ones include the reverted node.
 type census struct {
 	incomplete, silent int
-	quorum             int // the copies of an acknowledged write
+	// quorum is the least number of copies that an acknowledged write has had. After a loss that
+	// nobody has accepted, one may be all that is left.
+	quorum int
 }
 
 func (h *Histories) censusOf(part ring.Partition) census {
 	e := h.env
 	c := census{quorum: len(e.Place.Owners(part))/2 + 1}
+	if e.Topology.Losses.Has(int(part)) {
+		c.quorum = 1
+	}
 	for _, id := range h.holders(part) {
 		m, _ := e.Place.Member(id)
 		switch response, hasResponded := h.revert.responses[id]; {

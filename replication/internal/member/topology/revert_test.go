@@ -9,7 +9,6 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
-	"kvd/replication/internal/register"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
@@ -293,9 +292,6 @@ func TestRevertedOwnersDoNotRelyOnSilentOnes(t *testing.T) {
 func TestRevertedOwnerKeepsItsDataOnceTheOthersAreDead(t *testing.T) {
 	testform.Slow(t)
 	s := sim.AtomicCluster(t, 5, 3)
-	isVoter := func(n *sim.Node) bool {
-		return slices.Contains(n.Core.Env.Known.Voters, register.Voter{Node: n.ID, Disk: n.Disk.Number})
-	}
 	key := "k"
 	owners, others := s.Owners(key)
 	for !isVoter(owners[0]) || !isVoter(owners[1]) || isVoter(owners[2]) {
@@ -425,6 +421,18 @@ func TestRevertedOwnerKeepsWhatOnlyASilentOneMayHave(t *testing.T) {
 			s.WantValue(t, others[1], key, "v")
 		}
 	}
+
+	if err := s.ChangeMembers(intact, ring.Change{Do: ring.Remove, Node: silent.ID, Dead: true}); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Minute)
+	if err := s.AcceptLoss(); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Minute)
+	for _, key := range keys {
+		s.WantValue(t, others[0], key, "v")
+	}
 }
 
 // Each of the other owners responds in turn, and the first may have lost its disk since.
@@ -472,4 +480,28 @@ func TestRevertedFallbackDeliversTheLastCopy(t *testing.T) {
 	}
 	s.RunFor(time.Minute)
 	wantStored(t, "k", owners)
+}
+
+// The owners that have caught up after a loss need not have every write that is left.
+func TestRevertedOwnerKeepsALostPartition(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 5, 3)
+	key := "k"
+	owners, _ := s.Owners(key)
+	for isVoter(owners[0]) || isVoter(owners[1]) {
+		key += "k"
+		owners, _ = s.Owners(key)
+	}
+	mustPut(t, s, owners[2], key, "v")
+	for _, n := range owners[:2] {
+		n.Crash()
+		n.Disk = s.NewDisk()
+	}
+	owners[0].Start()
+	owners[1].Start()
+	s.RunFor(30 * time.Second)
+	revertOwners(s, owners[2:])
+	owners[2].Start()
+	s.Until(t, "the node decides", func() bool { return s.Counters["renewed disks"] > 0 })
+	wantStored(t, key, owners[2:])
 }
