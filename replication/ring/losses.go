@@ -15,9 +15,15 @@ import (
 // loss. Declaring a member dead is an operator's decision already, so that change is refused unless
 // it accepts the loss that it causes.
 
-// lostRounds is the number of Paxos rounds that the versions of linearizable keys skip when a loss
-// is accepted. It exceeds the leader changes that only the lost disks may have seen.
-const lostRounds = 1 << 20
+// lostRounds returns the number of Paxos rounds that the versions of linearizable keys skip when a
+// loss is accepted. It exceeds the leader changes that only the lost disks may have seen. While
+// rounds are plentiful, it also exceeds the difference between the skips of restored members.
+func lostRounds(versionBound uint64) uint64 {
+	if versionBound < maxVersionsAbove/4 {
+		return 1 << 20
+	}
+	return 1 << 16
+}
 
 // Count returns the number of partitions in the set.
 func (s *PartitionSet) Count() (n int) {
@@ -85,7 +91,12 @@ func (t *Topology) continueAfterLoss(versionBound uint64) error {
 	if !HasNewFeatures(t.Level) {
 		return nil
 	}
-	above := SkipRounds(max(versionBound, t.Settings.VersionsAbove()), lostRounds)
+	versionBound = max(versionBound, t.Settings.VersionsAbove())
+	above := SkipRounds(versionBound, lostRounds(versionBound))
+	if above > maxVersionsAbove {
+		return refusef("%v", ErrVersionsExhausted)
+	}
+
 	next := t.Settings.with(Settings{VersionsAbove: strconv.FormatUint(above, 10)})
 	if len(next) > maxSettings {
 		return refusef("a cluster has at most %d settings, and needs one to record the loss; "+

@@ -1,6 +1,7 @@
 package ring
 
 import (
+	"errors"
 	"fmt"
 	"strconv"
 )
@@ -14,6 +15,11 @@ const VersionsAbove = "versions-above"
 // A JSON number represents integers exactly up to 2^53. maxVersionsAbove leaves half of that range
 // for new versions.
 const maxVersionsAbove uint64 = 1 << 52
+
+// ErrVersionsExhausted refuses a loss or a restore after which versions would repeat, or would no
+// longer be exact.
+var ErrVersionsExhausted = errors.New("earlier losses and restores have used up the versions of " +
+	"linearizable keys; export a backup with kvd export, and import it into a new cluster")
 
 // VersionsAbove returns the value of the setting [VersionsAbove], or 0.
 func (s Settings) VersionsAbove() uint64 {

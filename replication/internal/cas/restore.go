@@ -3,6 +3,8 @@ package cas
 import (
 	"math"
 	"time"
+
+	"kvd/replication/ring"
 )
 
 // A restored disk has forgotten the rounds that were used after the copy was taken, by the original
@@ -25,6 +27,18 @@ const (
 	exactRounds = 1 << (53 - sequenceBits) // a JSON or Lua number holds their versions exactly
 )
 
+// CheckRestore returns an error if too few rounds are left for a copy that has recorded the round
+// last to skip MarginRounds.
+func CheckRestore(last uint64) error {
+	if spareRounds(last) < MarginRounds {
+		return ring.ErrVersionsExhausted
+	}
+	return nil
+}
+
+// spareRounds limits a skip, in order to leave most of the exact range to later rounds.
+func spareRounds(last uint64) uint64 { return (exactRounds - min(last, exactRounds)) / 8 }
+
 // RoundAfterRestore returns the last round that a restored copy must treat as used. last is the
 // round that it has recorded, and taken is when the copy was taken. If that is unknown (zero), or
 // the clock is behind it, random takes the place of the age.
@@ -33,9 +47,5 @@ func RoundAfterRestore(last uint64, taken, now time.Time, random uint64) uint64 
 	if age := now.Sub(taken); age > 0 && age < maxCopyAge {
 		skip = MarginRounds + uint64(roundsPerRootSecond*math.Sqrt(age.Seconds()))
 	}
-	// Leave most of the exact range to later rounds, however many restores there have been.
-	if last < exactRounds {
-		skip = min(skip, (exactRounds-last)/8)
-	}
-	return last + skip
+	return last + min(skip, spareRounds(last))
 }

@@ -39,9 +39,14 @@ func TestRestoresDifferWithAWrongClock(t *testing.T) {
 func TestVersionsStayExactAfterRestores(t *testing.T) {
 	round := uint64(0)
 	for i := range 10_000 {
+		if err := CheckRestore(round); err != nil {
+			if i < 1000 {
+				t.Errorf("restore %d: %v", i, err)
+			}
+			return
+		}
 		next := RoundAfterRestore(round, backupTime, backupTime.Add(day), 0)
-		isShort := i < 1000 && next < round+MarginRounds
-		if isShort || next < round || EndOf(next+1) >= 1<<53 {
+		if next < round+MarginRounds || EndOf(next+1) >= 1<<53 {
 			t.Fatalf("restore %d goes from round %d to %d", i, round, next)
 		}
 		round = next

@@ -140,6 +140,10 @@ func roundOfCopy(db *lsm.DB, round uint64, isKnownCopy bool) (uint64, error) {
 		return round, err
 	}
 
+	if err := cas.CheckRestore(round); err != nil {
+		return round, err
+	}
+
 	// A node must start even if it cannot write. Its first change then records the round, and the
 	// next start skips again.
 	round = cas.RoundAfterRestore(round, origin.Taken, time.Now(), rand.Uint64())

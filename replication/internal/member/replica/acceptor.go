@@ -136,14 +136,18 @@ func (r *Replica) SetDisk(disk uint64) {
 // it; see cas.RoundAfterRestore. A partition without a promise counts only if isCopy is set. The
 // recovery of the acceptor makes the round durable, together with the new disk ID, and passes it to
 // the other owners. SkipRounds must precede SetDisk.
-func (r *Replica) SkipRounds(disk uint64, isCopy bool, after func(round uint64) uint64) {
+func (r *Replica) SkipRounds(disk uint64, isCopy bool, after func(round uint64) uint64) error {
 	for part := range r.objects.parts {
 		if s := &r.acceptor.parts[part]; s.disk != disk && (s.disk != 0 || isCopy) {
+			if err := cas.CheckRestore(s.promise.Promised); err != nil {
+				return err
+			}
 			s.promise.Promised = after(s.promise.Promised)
 			s.promise.Leader = 0
 			s.set(s.promise)
 		}
 	}
+	return nil
 }
 
 // putPromise adds the record of a partition's promise to b.

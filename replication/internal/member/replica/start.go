@@ -38,7 +38,9 @@ func Start(s Store, o StartOptions) (*Replica, Startup, error) {
 		return nil, start, err
 	}
 
-	r.SkipRounds(o.Disk, o.Origin.IsFirstStart, o.Origin.roundAfter)
+	if err := r.SkipRounds(o.Disk, o.Origin.IsFirstStart, o.Origin.roundAfter); err != nil {
+		return nil, start, err
+	}
 	r.RestoreTrees(&start)
 	r.RestoreActors(&start, o.Disk)
 	return r, start, nil
