@@ -325,6 +325,67 @@ func TestNewDiskHandsOverNoPartitionThatItLacks(t *testing.T) {
 	s.WantValue(t, s.missed[0], s.plain(), "new")
 }
 
+// A staying owner has a new disk. If it counted as a source, and the outgoing owner were declared dead after it has
+// caught up, the successor would go on with what it has from the empty disk and from the owner that missed the write.
+func TestNewDiskIsNoSourceOfAMove(t *testing.T) {
+	testform.Slow(t)
+	s := newLossScene(t, 4, 3, false)
+	outgoing, emptied, part := s.holders[0], s.holders[1], ring.PartitionOf([]byte(s.plain()))
+	_, others := s.Owners(s.plain())
+	s.lose(emptied)
+	s.Until(t, "its acceptor votes, without which it streams nothing", func() bool {
+		return emptied.Replica.CanVote(part)
+	})
+	s.Net.Cut(emptied.Name, outgoing.Name)
+	s.Net.Cut(outgoing.Name, emptied.Name)
+	s.RunFor(12 * time.Second)
+	if emptied.Core.Repair.CatchUp.ReadsCount(part) {
+		t.Fatal("the new disk has caught up already")
+	}
+	if err := s.ChangeMembers(others[0], ring.Change{Do: ring.Drain, Node: outgoing.ID}); err != nil {
+		t.Fatal(err)
+	}
+	s.Until(t, "the partition moves, with the other owner as a source", func() bool {
+		s.RunFor(10 * time.Millisecond)
+		for p := range ring.Partition(ring.Partitions) {
+			move := others[0].Core.Env.Place.Move(p)
+			isCopying := move != nil && move.Phase == ring.Copying && move.Stays(emptied.ID)
+			if isCopying && others[0].Core.Topology.Reports.HasStreamed(p, emptied.ID) &&
+				!emptied.Core.Repair.CatchUp.ReadsCount(p) {
+				t.Fatalf("the successor has copied partition %d from the new disk", p)
+			}
+		}
+		return !others[0].Core.Env.Place.Owns(outgoing.ID, part)
+	})
+}
+
+// The owner that leaves may have had an empty disk when it was copied, so that only its successor has a write.
+func TestNewDiskAwaitsTheSuccessorOfAnOwner(t *testing.T) {
+	testform.Slow(t)
+	s := newLossScene(t, 5, 3, false)
+	outgoing, emptied, part := s.holders[0], s.holders[1], ring.PartitionOf([]byte(s.plain()))
+	_, others := s.Owners(s.plain())
+	far := others[0]
+	if far.ID == far.Core.Topology.Rebalancer.Coordinator() {
+		far = others[1]
+	}
+	s.lose(emptied)
+	s.Until(t, "the new disk is recorded", emptied.Core.Env.OnRecordedDisk)
+	s.Net.Cut(emptied.Name, far.Name) // so that it keeps catching up on other partitions
+	s.Net.Cut(far.Name, emptied.Name)
+	counts := func() bool { return emptied.Core.Repair.CatchUp.ReadsCount(part) }
+	s.Until(t, "it has copied the partition", counts)
+	if err := s.ChangeMembers(s.missed[0], ring.Change{Do: ring.Drain, Node: outgoing.ID}); err != nil {
+		t.Fatal(err)
+	}
+	s.Until(t, "the partition moves", func() bool { return !emptied.Core.Env.Place.Owns(outgoing.ID, part) })
+	if !emptied.Core.Env.StartedEmpty || counts() {
+		t.Errorf("the new disk counts without the successor's data; catching up: %v", emptied.Core.Env.StartedEmpty)
+	}
+	s.HealNetwork()
+	s.Until(t, "it counts", counts)
+}
+
 func TestLostMajorityBelowTheFeatureLevelServesAsBefore(t *testing.T) {
 	s := sim.New(t, 1, func(c *sim.Setup) { *c = sim.Setup{Nodes: 3, Replicas: 1, Moves: true} })
 	s.Known = topology.BootstrapValue(ring.Bootstrap(s.Place, sim.ClusterID, ""))
