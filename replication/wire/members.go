@@ -20,6 +20,8 @@ type ClusterMembers struct {
 	Plan     *ring.Plan    `json:"plan,omitempty"`
 	Progress ring.Progress `json:"progress"`
 	Waits    string        `json:"waits,omitempty"` // what the first blocked move is waiting for
+	// RuleChange is the latest change to or from linearizable that the responding node has run.
+	RuleChange RuleChange `json:"rule_change,omitzero"`
 	// Topology and Buckets are sent to a joining node. See cluster.Options.
 	Topology []byte `json:"topology,omitempty"`
 	Buckets  string `json:"buckets,omitempty"`
@@ -31,6 +33,15 @@ type ClusterMembers struct {
 	// LegacyLayout means that the data directory of the standalone node supports no bucket rules.
 	// Every write then replaces the value of its key.
 	LegacyLayout bool `json:"legacy_layout,omitempty"`
+}
+
+// RuleChange is the progress of changing a bucket to or from linearizable. That continues after its
+// request has timed out.
+type RuleChange struct {
+	Bucket    string `json:"bucket"`
+	IsRunning bool   `json:"running,omitempty"`
+	Deleted   int    `json:"deleted,omitempty"` // deleted keys found so far, on all replicas
+	Refusal   string `json:"refusal,omitempty"` // why it was refused
 }
 
 // Conversion is the progress of converting a standalone node to a cluster. It is the JSON response

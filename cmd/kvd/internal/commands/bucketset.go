@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"time"
@@ -68,8 +69,13 @@ func bucketSetCommand(env *cli.Env) *cobra.Command {
 				return env.NotInCluster()
 			}
 			m, err := b.apply(ctx, c)
-			if err != nil && ctx.Err() != nil && !b.setsSloppy && !cmd.Flags().Changed("timeout") {
-				m, err = b.awaitPurge(cmd.Context(), env, c, err)
+			hasTimedOut := ctx.Err() != nil || errors.Is(err, wire.ErrInDoubt)
+			if err != nil && hasTimedOut && !b.setsSloppy && !cmd.Flags().Changed("timeout") {
+				m, err = b.awaitPurge(env.Stderr, err, func() (wire.ClusterMembers, error) {
+					query, cancel := env.WithTimeout(cmd.Context())
+					defer cancel()
+					return c.Members(query, nil, false) // without a change, this only reads
+				})
 			}
 			if err != nil {
 				return err
@@ -143,24 +149,35 @@ func (b *bucketChange) apply(ctx context.Context, c cli.Client) (m wire.ClusterM
 }
 
 // awaitPurge follows a change that has timed out with the error late. The cluster continues it, and
-// needs longer if it has many deleted keys to purge. awaitPurge returns late unless it succeeds.
-func (b *bucketChange) awaitPurge(ctx context.Context, env *cli.Env, c cli.Client, late error) (
-	wire.ClusterMembers, error) {
-	const pause = 250 * time.Millisecond
+// needs longer if it has many deleted keys to count and purge. awaitPurge returns late if it cannot
+// tell the outcome.
+func (b *bucketChange) awaitPurge(progress io.Writer, late error,
+	members func() (wire.ClusterMembers, error)) (wire.ClusterMembers, error) {
+	const pause, pausesPerLine = 250 * time.Millisecond, 20
 	isDown := func(m wire.MemberState) bool { return m.Alive == "down" && m.State != "lost" }
-	for isFirst := true; ; isFirst = false {
-		query, cancel := env.WithTimeout(ctx)
-		m, err := c.Members(query, nil, false) // without a change, this only reads
-		cancel()
-
+	for i := 0; ; i++ {
+		m, err := members()
 		rules, _ := ring.ParseRules(m.Buckets) // the cluster has validated them
+		change := m.RuleChange
+		if change.Bucket != b.name {
+			change = wire.RuleChange{}
+		}
+
 		switch rule := rules.Rule(b.name); {
-		case err == nil && rule.String() == b.rule:
-			return m, nil
-		case err != nil || !rule.Changes() || slices.ContainsFunc(m.Members, isDown):
+		case err != nil:
 			return m, late
-		case isFirst:
-			fmt.Fprintln(env.Stderr, "waiting until the deleted keys of the bucket are purged")
+		case rule.String() == b.rule:
+			return m, nil
+		case change.Refusal != "":
+			return m, &ring.ChangeError{Reason: change.Refusal}
+		case !(change.IsRunning || rule.Changes()) || slices.ContainsFunc(m.Members, isDown):
+			return m, late
+		case i%pausesPerLine != 0: // the last line is recent
+		case rule.Changes():
+			fmt.Fprintln(progress, "waiting until the deleted keys of the bucket are purged")
+		default:
+			fmt.Fprintf(progress, "checking that the bucket is empty: %d deleted keys so far, "+
+				"on all replicas\n", change.Deleted)
 		}
 		time.Sleep(pause)
 	}

@@ -2,7 +2,9 @@ package topology_test
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -267,5 +269,34 @@ func TestClocksThatAreAllAheadPurgeNoValue(t *testing.T) {
 		if got, err := s.Get(s.Nodes[0], "b/k", ring.All); err != nil || len(got.Values) != 1 {
 			t.Errorf("after %v, the key has %q, %v", wait, got.Values, err)
 		}
+	}
+}
+
+// A client whose request has timed out follows the change through the member list.
+func TestRuleChangeReportsItsProgressAndRefusal(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	s := sim.ChangingCluster(t, 3, 3)
+	mustCall(t, s, s.Nodes[0], deleteOf("b/deleted"))
+	mustCall(t, s, s.Nodes[0], putOf("b/k"))
+	s.RunFor(time.Second)
+	coordinator := s.ByID[s.Nodes[0].Core.Topology.Rebalancer.Coordinator()]
+	progress := func() wire.RuleChange {
+		var m wire.ClusterMembers
+		body, err := s.CallRaw(coordinator, &wire.Op{Kind: wire.KindMembers})
+		if err != nil || json.Unmarshal(body, &m) != nil {
+			t.Fatalf("%q, %v", body, err)
+		}
+		return m.RuleChange
+	}
+
+	slow := s.Nodes[slices.IndexFunc(s.Nodes, func(n *sim.Node) bool { return n != coordinator })]
+	slow.Slow = 300 * time.Millisecond
+	change := []byte(`{"do":"bucket","bucket":"b","rule":"linearizable"}`)
+	s.Send(coordinator, &wire.Op{Kind: wire.KindMembers, Change: change}, 5*time.Second, func([]byte) {})
+	s.Until(t, "the count is reported", func() bool { p := progress(); return p.IsRunning && p.Deleted > 0 })
+	s.RunFor(5 * time.Second)
+	if p := progress(); p.IsRunning || !strings.Contains(p.Refusal, "b/k") {
+		t.Errorf("the change has ended with %+v", p)
 	}
 }

@@ -58,8 +58,17 @@ const (
 // changeBucket makes a change after which a bucket is, or no longer is, linearizable.
 func (tm *Manager) changeBucket(change ring.Change, deadline time.Duration,
 	done func(before, after *ring.Topology, err error)) {
-	b := &bucketOp{manager: tm, id: tm.env.NewID(), change: change, done: done,
+	progress := &tm.rebalancer.ruleChange
+	*progress = wire.RuleChange{Bucket: change.Bucket, IsRunning: true}
+	b := &bucketOp{manager: tm, id: tm.env.NewID(), change: change,
 		deadline: min(tm.env.InnerDeadline(deadline), tm.env.Now.Since+bucketTime)}
+	b.done = func(before, after *ring.Topology, err error) {
+		*progress = wire.RuleChange{Bucket: change.Bucket}
+		if refusal, isRefused := errors.AsType[*ring.ChangeError](err); isRefused {
+			progress.Refusal = refusal.Reason
+		}
+		done(before, after, err)
+	}
 	b.begin(tm.env)
 }
 
@@ -176,6 +185,9 @@ func (b *bucketOp) counted(e *env.Env, node ring.NodeID, query uint64, c replica
 		return // the query was repeated, and has had a response
 	}
 
+	if b.closed == nil { // later rounds find the same keys again
+		b.manager.rebalancer.ruleChange.Deleted += c.Deletions
+	}
 	c.Deletions += before.Deletions
 	if c.Next == 0 || b.isObstacle(c.Holding) {
 		b.responses[node] = c.Holding
