@@ -501,7 +501,8 @@ func TestRevertedOwnerKeepsALostPartition(t *testing.T) {
 	owners[1].Start()
 	s.RunFor(30 * time.Second)
 	revertOwners(s, owners[2:])
+	disk := owners[2].Disk.Number
 	owners[2].Start()
-	s.Until(t, "the node decides", func() bool { return s.Counters["renewed disks"] > 0 })
+	s.Until(t, "the node starts on a new disk", func() bool { return owners[2].Disk.Number != disk })
 	wantStored(t, key, owners[2:])
 }
