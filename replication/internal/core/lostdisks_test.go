@@ -275,7 +275,7 @@ func (d *diskStory) start(n *sim.Node) {
 		return
 	case !h.isEmpty:
 		n.Start()
-	case at < 0 || d.s.ChangeMembers(d.s.Nodes[at], join) != nil:
+	case at < 0 || !d.admits(d.s.Nodes[at], join):
 		d.counts["refused joins"]++
 		return
 	default:
@@ -284,6 +284,12 @@ func (d *diskStory) start(n *sim.Node) {
 	d.note("starts", n)
 	h.starts++
 	h.isEmpty, h.revertedTo = false, 0
+}
+
+// admits reports whether an empty node may start after it has asked the member at.
+func (d *diskStory) admits(at *sim.Node, join ring.Change) bool {
+	err := d.s.ChangeMembers(at, join)
+	return at.Up && (err == nil || at.Core.Env.Topology.AdmitsUnrecorded(join))
 }
 
 // settle gives the nodes time to connect, and sometimes to catch up.
