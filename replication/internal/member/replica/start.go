@@ -22,8 +22,7 @@ type StartOptions struct {
 // Start begins a new incarnation on s, which keeps the IDs of the member's writes unique (see
 // incarnation.go), and opens its replica.
 func Start(s Store, o StartOptions) (*Replica, Startup, error) {
-	start, err := BeginIncarnation(s, o.LastIncarnation, o.Database,
-		o.Origin.incarnationMillis(o.LastIncarnation))
+	start, err := BeginIncarnation(s, o.LastIncarnation, o.Database, o.incarnationMillis())
 	if err != nil {
 		return nil, start, err
 	}
@@ -44,6 +43,18 @@ func Start(s Store, o StartOptions) (*Replica, Startup, error) {
 	r.RestoreTrees(&start)
 	r.RestoreActors(&start, o.Disk)
 	return r, start, nil
+}
+
+// incarnationMillis returns the time from which the node derives its incarnation. An empty disk may
+// replace a copy, whose incarnation was ahead of the clock, and which the peers that respond may
+// never have met. It therefore takes the same lead.
+func (o *StartOptions) incarnationMillis() int64 {
+	m, _ := o.Placement.Member(o.Self)
+	isReplacement := m.IsCatchingUp || (m.Disk != 0 && m.Disk != o.Disk)
+	if o.LastIncarnation == 0 && isReplacement {
+		return o.Origin.Now.UnixMilli() + 1000*IncarnationLead
+	}
+	return o.Origin.incarnationMillis(o.LastIncarnation)
 }
 
 // DiskOrigin is what a member knows at its start about the copy from which its disk was made. A
@@ -67,8 +78,8 @@ const (
 	randomIncarnations = 1 << 16
 )
 
-// incarnationMillis returns the time from which the node derives its incarnation. If a copy
-// repeated one, a causal context from before the restore would cover its writes, and they would
+// incarnationMillis moves the time ahead at the first start of a copy. If that repeated an
+// incarnation, a causal context from before the restore would cover its writes, and they would
 // vanish. The clock normally prevents that. If it is behind, every copy would take the successor of
 // last, so the choice is then random.
 func (d *DiskOrigin) incarnationMillis(last uint32) int64 {
