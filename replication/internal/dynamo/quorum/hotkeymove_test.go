@@ -1,6 +1,7 @@
 package quorum_test
 
 import (
+	"bytes"
 	"fmt"
 	"testing"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -18,12 +20,17 @@ func TestSecondRoundOfAFormerOwnerSucceeds(t *testing.T) {
 	testform.Slow(t)
 	for name, c := range map[string]struct {
 		needsNewDot, isForwarded, isBatch bool
+		isDelete                          bool
+		ttl                               uint64
 		witnessDelay                      time.Duration
 	}{
 		"same dot":           {witnessDelay: 30 * time.Millisecond},
 		"same dot, late":     {witnessDelay: 400 * time.Millisecond},
 		"same dot, batch":    {isBatch: true, witnessDelay: 30 * time.Millisecond},
 		"new dot":            {needsNewDot: true, witnessDelay: 30 * time.Millisecond},
+		"same dot, delete":   {isDelete: true, witnessDelay: 30 * time.Millisecond},
+		"new dot, delete":    {needsNewDot: true, isDelete: true, witnessDelay: 30 * time.Millisecond},
+		"new dot, expiring":  {needsNewDot: true, ttl: 60_000, witnessDelay: 30 * time.Millisecond},
 		"new dot, batch":     {needsNewDot: true, isBatch: true, witnessDelay: 30 * time.Millisecond},
 		"new dot, forwarded": {needsNewDot: true, isForwarded: true, witnessDelay: 30 * time.Millisecond},
 	} {
@@ -47,7 +54,10 @@ func TestSecondRoundOfAFormerOwnerSucceeds(t *testing.T) {
 				}
 			}
 
-			op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte("new")}
+			op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte("new"), TTL: c.ttl}
+			if c.isDelete {
+				op.Value, op.Tombstone = nil, true
+			}
 			if c.isBatch {
 				op.Kind, op.Others = wire.KindBatch, []wire.Write{{Key: []byte(otherKey), Value: []byte("other")}}
 			}
@@ -76,7 +86,12 @@ func TestSecondRoundOfAFormerOwnerSucceeds(t *testing.T) {
 				t.Fatalf("after %d second rounds of the former owner: %v", rounds, result)
 			}
 			for _, n := range append(e.OtherOwners[:2:2], e.NewOwner) {
-				if o := e.Holds(n)[key]; len(o.Siblings) != 1 || string(o.Siblings[0].Value) != "new" {
+				o := e.Holds(n)[key]
+				isWritten := func(s version.Sibling) bool {
+					hasExpiry := s.Expires != 0
+					return bytes.Equal(s.Value, op.Value) && s.Tombstone == c.isDelete && hasExpiry == (c.ttl != 0)
+				}
+				if len(o.Siblings) != 1 || !isWritten(o.Siblings[0]) {
 					t.Errorf("%s stores %s", n.ID, sim.DescribeObject(o))
 				}
 			}
