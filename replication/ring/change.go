@@ -72,6 +72,9 @@ type Change struct {
 	Buckets string `json:"buckets,omitempty"` // Buckets: all rules, as in Topology.Buckets
 	Bucket  string `json:"bucket,omitempty"`  // Bucket: the name of the bucket
 	Rule    string `json:"rule,omitempty"`    // Bucket: siblings, lww or linearizable
+	// PurgeExpired applies to a Bucket. The operator vouches for the clocks, so a change to or from
+	// linearizable purges expired values that would otherwise be kept in case the clocks are ahead.
+	PurgeExpired bool `json:"purge_expired,omitempty"`
 
 	Settings Settings `json:"settings,omitempty"` // Configure: an empty value removes a setting
 

@@ -21,7 +21,8 @@ const MaxHoldingCount = 1000
 
 // ExpiredKeysStay explains why expired keys prevent a change of their bucket's rule.
 const ExpiredKeysStay = "the clock may be ahead, so expired values are kept for ten minutes " +
-	"after a start and for a day after a jump of the clock; try again then"
+	"after a start and for a day after a jump of the clock; " +
+	"if the clock is right, run kvd bucket set with --purge-expired"
 
 // String returns a description that is meant to follow the name of the node.
 func (h Holding) String() string {

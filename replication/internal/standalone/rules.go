@@ -298,7 +298,11 @@ func (s *Store) nextRules(ctx context.Context, rules ring.Rules, change ring.Cha
 	}
 	// Reopen the bucket as if it were empty (true). checkEmpty fails the change if it is not.
 	next := t.Reopened(change.Bucket, true).Rules()
-	return next, s.checkEmpty(ctx, change.Bucket, onlyPlan, passed())
+	purgeUntil := passed()
+	if change.PurgeExpired {
+		purgeUntil = time.Now().UnixMilli()
+	}
+	return next, s.checkEmpty(ctx, change.Bucket, onlyPlan, purgeUntil)
 }
 
 const mustBeEmpty = "a bucket can be changed to or from linearizable only while it is empty; "

@@ -29,11 +29,13 @@ convert one that has keys, stop its clients, and run:
 
   kvd export --prefix NAME/ --jsonl FILE
   kvd del --prefix NAME/ --yes
-  kvd bucket set NAME linearizable
+  kvd bucket set NAME linearizable --purge-expired
   kvd import --jsonl FILE
 
-The import fails for keys that have siblings, so resolve those first. If keys of the bucket expire,
-begin only when all nodes have run for ten minutes, because expired values are kept until then.
+The import fails for keys that have siblings, so resolve those first.
+
+A node keeps expired values for ten minutes after a start, and for a day after its clock has jumped,
+in case the clock is ahead. Meanwhile they prevent the change, unless you add --purge-expired.
 
 In a cluster, --sloppy makes sloppy quorums the default of the bucket, or with --all of every bucket
 that is not linearizable. Other nodes then take the place of replicas that are down, but a read can
@@ -42,7 +44,7 @@ miss an acknowledged write, and a deleted value can return. --sloppy=false undoe
 // bucketChange is what kvd bucket set is asked to do.
 type bucketChange struct {
 	name, rule           string // rule is empty if it stays
-	isAll                bool
+	isAll, purgesExpired bool
 	setsSloppy, isSloppy bool
 }
 
@@ -61,6 +63,8 @@ func bucketSetCommand(env *cli.Env) *cobra.Command {
 	env.AddClientFlags(cmd)
 	cmd.Flags().BoolVar(&b.isSloppy, "sloppy", false, "use sloppy quorums by default")
 	cmd.Flags().BoolVar(&b.isAll, "all", false, "apply --sloppy to all buckets, in place of NAME")
+	cmd.Flags().BoolVar(&b.purgesExpired, "purge-expired", false,
+		"trust the clocks, and purge the expired values that prevent the change")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
@@ -92,6 +96,8 @@ func bucketSetCommand(env *cli.Env) *cobra.Command {
 func (b *bucketChange) parse(cmd *cobra.Command, args []string) error {
 	b.setsSloppy = cmd.Flags().Changed("sloppy")
 	switch {
+	case b.purgesExpired && len(args) < 2:
+		return cli.Usagef("--purge-expired requires a bucket name and a rule")
 	case b.isAll && (len(args) > 0 || !b.setsSloppy):
 		return cli.Usagef("--all requires --sloppy or --sloppy=false, and takes no name or rule")
 	case b.isAll:
@@ -124,7 +130,8 @@ func (b *bucketChange) parse(cmd *cobra.Command, args []string) error {
 func (b *bucketChange) apply(ctx context.Context, c cli.Client) (m wire.ClusterMembers, err error) {
 	var changes []ring.Change
 	if b.rule != "" {
-		changes = append(changes, ring.Change{Do: ring.Bucket, Bucket: b.name, Rule: b.rule})
+		changes = append(changes, ring.Change{Do: ring.Bucket, Bucket: b.name, Rule: b.rule,
+			PurgeExpired: b.purgesExpired})
 	}
 
 	if b.setsSloppy {

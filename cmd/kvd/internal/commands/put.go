@@ -19,10 +19,9 @@ const putHelp = `Put sets the value of KEY. If VALUE is "-", the value is read f
 If KEY or VALUE starts with "-", add the argument "--" before it. After "--", a VALUE of "-" is
 stored literally.
 
-In a cluster, put first reads the key and then replaces all values that the read returned. With
---context, put replaces only the values that an earlier "kvd get -o json" returned. Values written
-after that get command are kept as siblings (concurrent values), unless the bucket of the key has
-another rule for concurrent writes (see "kvd bucket"). --context also works on a standalone node.
+Put replaces all values of the key. With --context, it replaces only the values that an earlier
+"kvd get -o json" returned. Values written after that get command are kept as siblings (concurrent
+values), unless the bucket of the key has another rule for concurrent writes (see "kvd bucket").
 
 The --if-* flags make the write conditional. They require a key in a linearizable bucket (see
 "kvd bucket"). By default, keys that start with "atomic/" are linearizable. If the condition is not

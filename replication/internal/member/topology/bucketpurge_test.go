@@ -300,3 +300,27 @@ func TestRuleChangeReportsItsProgressAndRefusal(t *testing.T) {
 		t.Errorf("the change has ended with %+v", p)
 	}
 }
+
+// The nodes have just started, so they keep expired values. The operator vouches for the clocks.
+func TestExpiredBucketChangesItsRuleOnRequest(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	s := sim.ChangingCluster(t, 3, 3)
+	if err := s.PutFor(s.Nodes[0], "b/k", time.Second); err != nil {
+		t.Fatal(err)
+	}
+	change := ring.Change{Do: ring.Bucket, Bucket: "b", Rule: "linearizable", PurgeExpired: true}
+	if err := s.ChangeMembers(s.Nodes[0], change); err == nil || !strings.Contains(err.Error(), "b/k") {
+		t.Fatalf("before the expiry: %v", err)
+	}
+
+	s.RunFor(1100 * time.Millisecond)
+	err := s.SetBucket(s.Nodes[0], version.Linearizable)
+	if err == nil || !strings.Contains(err.Error(), "--purge-expired") {
+		t.Fatalf("without the option: %v", err)
+	}
+	if err := s.ChangeMembers(s.Nodes[0], change); err != nil {
+		t.Fatal(err)
+	}
+	mustCall(t, s, s.Nodes[0], putOf("b/k"))
+}

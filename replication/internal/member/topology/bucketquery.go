@@ -25,6 +25,9 @@ func (q *bucketQuery) step(e *env.Env, epoch uint64) replica.BucketStep {
 	if q.Purges {
 		s.PurgeIn = epoch
 	}
+	if q.PurgeExpired {
+		s.Passed = s.Now
+	}
 	return s
 }
 

@@ -135,6 +135,7 @@ func (b *bucketOp) query(e *env.Env, node ring.NodeID) {
 
 	q := bucketQuery{Change: ring.Change{Do: ring.Holding, Bucket: b.change.Bucket},
 		IsThorough: b.isThorough, From: b.counts[node].Next, Purges: b.purges}
+	q.PurgeExpired = b.change.PurgeExpired
 	id := e.NewID()
 	b.queriedAt[node] = e.Now.Since
 	b.queries[id] = q.From
