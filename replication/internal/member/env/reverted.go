@@ -12,7 +12,8 @@ type revertedError struct{}
 func (revertedError) Error() string {
 	return "the disk of this node was reverted to an older image; the node continues with a new " +
 		"disk once it reaches the other replicas of its partitions; start the members that are " +
-		"down, or run: kvd node remove NAME --dead"
+		"down, or declare them dead with kvd node remove NAME --dead or, if too few voters " +
+		"respond, with kvd node recover --dead NAMES --accept-loss"
 }
 
 func (revertedError) Unwrap() error { return wire.ErrDraining }

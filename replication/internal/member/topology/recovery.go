@@ -360,9 +360,12 @@ func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err
 
 	names := o.change.Voters
 	if len(names) == 0 {
-		// Every member counts as alive, and none as down.
-		names = ring.WantedVoters(t, can, func(ring.NodeID) bool { return true },
-			func(ring.NodeID) bool { return false })
+		// Every member counts as alive. A reverted one is the last choice, like one that is down,
+		// because it will lose its vote with its disk.
+		isReverted := func(id ring.NodeID) bool {
+			return o.positions[id] != nil && o.positions[id].flags&recoveryReverted != 0
+		}
+		names = ring.WantedVoters(t, can, func(ring.NodeID) bool { return true }, isReverted)
 	}
 
 	for _, id := range names {

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -505,4 +506,34 @@ func TestRevertedOwnerKeepsALostPartition(t *testing.T) {
 	owners[2].Start()
 	s.Until(t, "the node starts on a new disk", func() bool { return owners[2].Disk.Number != disk })
 	wantStored(t, key, owners[2:])
+}
+
+// The reverted node and the silent one are most of the voters, so neither can be removed.
+func TestRevertedNodeNamesTheWayOutOfAClusterOfThree(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 3, 3)
+	reverted, intact, silent := s.Nodes[0], s.Nodes[1], s.Nodes[2]
+	mustPut(t, s, intact, "k", "v")
+	revertOwners(s, s.Nodes[:1])
+	disk := reverted.Disk.Number
+	silent.Crash()
+	silent.Lost = true
+	reverted.Start()
+	s.RunFor(15 * time.Second)
+	if _, err := s.Get(reverted, "k", ring.One); !strings.Contains(fmt.Sprint(err), "kvd node recover --dead") {
+		t.Errorf("a read at the reverted node: %v", err)
+	}
+	if _, err := s.Put(intact, "other", "v", ring.One, false); err != nil {
+		t.Errorf("a write at ONE: %v", err)
+	}
+
+	if _, err := s.Recover(intact, ring.Change{Lost: []ring.NodeID{silent.ID}, AcceptLoss: true}); err != nil {
+		t.Fatal(err)
+	}
+	wantRenewed(t, s, reverted, disk)
+	if err := s.AcceptLoss(); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(10 * time.Second)
+	s.WantValue(t, intact, "k", "v")
 }
