@@ -69,6 +69,7 @@ func (p *putOp) noteOwnComparison(e *env.Env) {
 	if t := p.targetOf(e.Self); t != nil {
 		t.comparison = inconclusive
 		t.hasLostDisk = p.mode.mayHaveLostWrites(p.part)
+		t.isUnrecorded = p.mode.isOnUnrecordedDisk()
 		if p.mode.isConclusiveWitness(p.part) {
 			t.comparison = compared
 		}
@@ -84,6 +85,9 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 	}
 
 	t := p.targetOf(from)
+	if t != nil && m.Digest == env.WriteOnUnrecordedDisk {
+		t.isUnrecorded = true
+	}
 	if !p.needsWitnesses() || t == nil || t.comparison != notCompared {
 		return
 	}
@@ -96,7 +100,7 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 	}
 
 	t.comparison = compared
-	t.hasLostDisk = m.Digest == env.WriteComparedAfterDiskLoss
+	t.hasLostDisk = m.Digest >= env.WriteComparedAfterDiskLoss
 	if m.Digest != env.WriteCompared {
 		t.comparison = inconclusive
 	}
@@ -165,19 +169,23 @@ func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 
 // dependsOnLostDisk reports whether a strict quorum write has a majority only with an owner that
 // has lost its disk. An earlier write may then be on none of that majority, and would survive.
-func (p *putOp) dependsOnLostDisk(e *env.Env) bool {
+func (p *putOp) dependsOnLostDisk(e *env.Env) bool { return p.dependsOn(e, hasLostDisk) }
+
+// dependsOn reports whether a strict quorum write lacks a majority without the doubtful targets.
+func (p *putOp) dependsOn(e *env.Env, isDoubtful func(target) bool) bool {
 	// Of two owners, the other one has every quorum write.
 	owners := len(e.Place.Owners(p.part))
 	isStrictMajority := !p.op.Sloppy && owners > 2 && p.need > owners/2
-	if !isStrictMajority || !slices.ContainsFunc(p.targets, hasLostDisk) {
+	if !isStrictMajority || !slices.ContainsFunc(p.targets, isDoubtful) {
 		return false
 	}
-	others := slices.DeleteFunc(slices.Clone(p.targets), hasLostDisk)
+	others := slices.DeleteFunc(slices.Clone(p.targets), isDoubtful)
 	_, isEnough := e.Place.IsQuorum(p.part, ring.Quorum, p.heldBy(others, ackedTargets))
 	return !isEnough
 }
 
-func hasLostDisk(t target) bool { return t.hasLostDisk }
+func hasLostDisk(t target) bool  { return t.hasLostDisk }
+func isUnrecorded(t target) bool { return t.isUnrecorded }
 
 // awaitsWitness reports whether it is worth waiting for another witness. A responsive target that
 // has yet to compare the write is awaited until the write has run for the given limit, or for half
@@ -285,6 +293,17 @@ func (qm *Mode) mayHaveLostWrites(part ring.Partition) bool {
 	return qm.catchUp.FollowsDiskLoss() && !qm.catchUp.ReadsCount(part)
 }
 
+// isOnUnrecordedDisk reports whether this node has a new disk, while the topology still records the
+// previous one. That disk may return, as after a failed mount, and would then count without the
+// writes that this one has acknowledged.
+func (qm *Mode) isOnUnrecordedDisk() bool {
+	if !qm.catchUp.FollowsDiskLoss() {
+		return false
+	}
+	m, _ := qm.env.Place.Member(qm.env.Self)
+	return m.Disk != 0 && m.Disk != qm.env.Config.Disk
+}
+
 // ackOfWrite returns a replica's response to the write w. For a blind write it includes the
 // findings, unless they are too large. The coordinator then reads the keys instead; see readFrom.
 func (qm *Mode) ackOfWrite(w *replica.Work) env.Message {
@@ -303,6 +322,9 @@ func (qm *Mode) ackOfWrite(w *replica.Work) env.Message {
 		} else if !qm.isConclusiveWitness(w.Part) {
 			m.Digest = env.WriteComparedWhileCatchingUp
 		}
+	}
+	if qm.isOnUnrecordedDisk() {
+		m.Digest = env.WriteOnUnrecordedDisk
 	}
 	return m
 }
