@@ -1,6 +1,6 @@
 # The image of compose.yaml, built from the source tree. Unlike the image of the build script, it
 # has a shell and wget, which the Compose file uses to create the CA and to check readiness.
-FROM golang:1.26-alpine AS build
+FROM golang:1.27-alpine AS build
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download
