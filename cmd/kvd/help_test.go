@@ -71,7 +71,8 @@ func TestHelpListsEveryFlagAndCommandOnce(t *testing.T) {
 		for line := range strings.Lines(help) {
 			// The name of a flag starts in column 6; wrapped descriptions are indented further.
 			if len(line) > 8 && line[6:8] == "--" && (line[:6] == "      " || line[2] == '-') {
-				listed[strings.Fields(line[8:])[0]]++
+				name, _, _ := strings.Cut(strings.Fields(line[8:])[0], "[=true|false]")
+				listed[name]++
 			}
 			if n := len(strings.TrimRight(line, "\n")); n > cli.HelpColumns && strings.HasPrefix(line, "      ") {
 				t.Errorf("%s --help has a flag description of %d columns: %s", cmd.CommandPath(), n, line)
