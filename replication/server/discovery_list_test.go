@@ -12,6 +12,7 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/netquic"
+	"kvd/replication/client"
 	"kvd/replication/cluster"
 	"kvd/replication/ring"
 )
@@ -178,6 +179,20 @@ func TestDiskThatIsLostDuringTheBootstrapDoesNotCount(t *testing.T) {
 	if last.Status().Health.Losses == 0 {
 		t.Error("no loss is reported")
 	}
+}
+
+// An initial member never stored that it had nothing to catch up on, and took its disk for a new one at its first restart.
+func TestInitialMemberRestartsBesideADeadOne(t *testing.T) {
+	p := newListedSet(t)
+	pods := p.bootstrap()
+	put(t, pods[0].server, "key")
+	pods[2].stop()
+	pods[1].stop()
+	p.opened(p.start(1))
+	p.await("a read", func() bool {
+		v, err := pods[0].server.Client().Get(t.Context(), []byte("key"), client.ReadOptions{})
+		return err == nil && len(v.All) == 1
+	})
 }
 
 func TestRebuiltClusterHasAnotherID(t *testing.T) {

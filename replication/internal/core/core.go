@@ -9,6 +9,7 @@ import (
 	"kvd/replication/access"
 	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/feed/feedserver"
+	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
@@ -100,6 +101,9 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 		c.Shards[number] = c.newShard(number, counts, rand.New(rand.NewPCG(seed, uint64(number))))
 	}
 	c.batch = c.NewBatch(&c.Counts)
+	if invariants.Enabled {
+		invariants.Assert(len(e.Output.Effects) == 0, "only a step has effects")
+	}
 	return c
 }
 

@@ -17,6 +17,11 @@ func (e *Env) HasNewDisk() bool {
 	return m.IsCatchingUp || (isUnrecorded && ring.HasNewFeatures(e.Level()))
 }
 
+// HasUnrecordedDisk reports whether this node runs on a new disk while the topology still names its
+// previous one. That disk may return, as when a volume is mounted again, and would then lack
+// whatever this one has acknowledged.
+func (e *Env) HasUnrecordedDisk() bool { return e.HasNewDisk() && !e.OnRecordedDisk() }
+
 // HasLoss reports whether a partition may have lost acknowledged writes, and no operator has
 // accepted that. Its requests then fail with wire.ErrLossNotAccepted, unless they are sloppy or
 // access only caches.
