@@ -280,7 +280,9 @@ func (gc *TombstoneGC) check(from ring.NodeID, round uint64, part ring.Partition
 	gc.env.Do(replica.CheckTombstones(part, tombstones, func(c replica.Confirmation, err error) {
 		m := env.Message{Kind: env.MsgCollected, ID: round, Part: part, Ack: env.AckOf(err),
 			Entries: c.Entries, Body: appendGen(c.Gen)}
-		if c.HasHints {
+		// The recorded disk may return with the values, or with hints for them. A node that must
+		// confirm and reports hints ends the round.
+		if c.HasHints || gc.env.HasUnrecordedDisk() {
 			m.Flags = env.FlagAny
 		}
 		if from == gc.env.Self {

@@ -49,11 +49,13 @@ func (rs *Reports) followDisk(from ring.NodeID, r *report) {
 
 	m, _ := e.Place.Member(from)
 	isNew := m.IsCatchingUp || (m.Disk != 0 && m.Disk != r.disk)
-	if !isNew || !ring.HasNewFeatures(e.Level()) {
+	// A loss that is not recorded yet ends if the recorded disks return.
+	mayEndLoss := e.Losses != e.Topology.Losses
+	if !(isNew || mayEndLoss) || !ring.HasNewFeatures(e.Level()) {
 		return
 	}
 	rs.updateLosses()
-	if r.flags&reportsFresh != 0 && !e.HasNewDisk() {
+	if isNew && r.flags&reportsFresh != 0 && !e.HasNewDisk() {
 		rs.Send(from)
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -63,5 +64,97 @@ func TestUnrecordedDiskCompletesNoQuorum(t *testing.T) {
 	s.RunFor(10 * time.Second)
 	for _, key := range acknowledged {
 		wantValueOrError(t, s, stale, key, "new")
+	}
+}
+
+// runOnEmptyDirectories restarts nodes without their volumes, and returns a function that stops
+// them, waits, and starts them on their volumes again.
+func runOnEmptyDirectories(s *sim.Cluster, nodes ...*sim.Node) (remount func(after time.Duration)) {
+	var volumes []*simdisk.Disk
+	for _, n := range nodes {
+		n.Stop()
+		volumes = append(volumes, n.Disk)
+	}
+	for _, n := range nodes {
+		n.Disk = s.NewDisk()
+		n.Start()
+	}
+	return func(after time.Duration) {
+		for _, n := range nodes {
+			n.Stop()
+		}
+		s.RunFor(after)
+		for i, n := range nodes {
+			n.Disk = volumes[i]
+			n.Start()
+		}
+	}
+}
+
+// The empty directory confirmed the purge of a tombstone, and the volume then returned with the value.
+func TestUnrecordedDiskConfirmsNoPurge(t *testing.T) {
+	testform.Slow(t)
+	s := sim.AtomicCluster(t, 5, 3)
+	key := "k"
+	owners, others := s.Owners(key)
+	for !isVoter(owners[2]) || !isVoter(others[0]) {
+		key += "k"
+		owners, others = s.Owners(key)
+	}
+	mustPut(t, s, owners[0], key, "deleted")
+
+	remount := runOnEmptyDirectories(s, owners[2], others[0])
+	s.RunFor(time.Minute)
+	if err := s.Delete(owners[0], key); err != nil {
+		t.Fatal(err)
+	}
+	s.RunFor(time.Minute)
+	remount(time.Minute)
+	s.RunFor(40 * time.Second)
+	for _, n := range owners {
+		if r, err := s.Get(n, key, ring.Quorum); err != nil || len(r.Values) > 0 {
+			t.Errorf("%s reads %q, %v", n.ID, r.Values, err)
+		}
+	}
+}
+
+// The returning voters completed a proposal that had waited for them, and so replaced their own disks. If they
+// returned later, the remaining node kept reporting the loss.
+func TestRemountedVotersLoseNothing(t *testing.T) {
+	testform.Slow(t)
+	for _, after := range []time.Duration{0, 20 * time.Second} {
+		for _, joins := range []bool{false, true} {
+			t.Run(fmt.Sprintf("after=%v,joins=%v", after, joins), func(t *testing.T) {
+				s := sim.AtomicCluster(t, 3, 3)
+				survivor, remounted := s.Nodes[0], s.Nodes[1:3]
+				keys := []string{"k", "atomic/k"}
+				for _, key := range keys {
+					mustPut(t, s, survivor, key, "v")
+				}
+
+				remount := runOnEmptyDirectories(s, remounted...)
+				s.RunFor(22 * time.Second)
+				if survivor.Core.Env.Losses.Count() == 0 {
+					t.Fatal("no loss is reported beside the empty directories")
+				}
+				if joins { // a starting node asks for that
+					survivor.Core.Topology.Manager.ChangeMembers(remounted[0].Joining(), survivor.Core.Env.Now.Since+15*time.Second,
+						func(_, _ *ring.Topology, _ error) {})
+				}
+				remount(after)
+				s.RunFor(30 * time.Second)
+
+				for _, n := range s.Nodes[:3] {
+					if !n.Up || !n.Core.Env.OnRecordedDisk() || n.Core.Env.Losses.Count() > 0 {
+						t.Fatalf("%s is down, is not on its recorded disk, or reports a loss", n.ID)
+					}
+					for _, key := range keys {
+						if r, err := s.Get(n, key, ring.Quorum); err != nil || len(r.Values) != 1 {
+							t.Errorf("%s reads %q, %v", n.ID, r.Values, err)
+						}
+					}
+				}
+			})
+		}
 	}
 }
