@@ -180,10 +180,7 @@ func (a *admission) admitMember(m ring.Member, from peergate.Caller) (rejection 
 		}
 	}
 	if isReverted && !wasReverted {
-		a.log.Warn("the disk of this node was reverted to an older image; the node discards the "+
-			"data that other members have, and catches up as a new disk; it first waits for "+
-			"the other replicas of its partitions to respond or to be declared dead",
-			"seen_later_by", m.ID)
+		a.log.Warn(env.ErrReverted.Error(), "seen_later_by", m.ID)
 	}
 	return rejection
 }

@@ -126,6 +126,10 @@ func New(db *lsm.DB, o Options) (*Cluster, error) {
 	c.core.Env.UseMemory(o.Node.Memory)
 	c.core.Env.NoteBackup(o.Self, env.BackupTaken(origin.Taken, origin.Parts))
 
+	if c.core.Env.IsReverted() { // an earlier process has found that
+		o.Logger.Warn(env.ErrReverted.Error())
+	}
+
 	c.connect(db)
 	c.dispute.record.Store(enrolled)
 	c.dispute.refresh()

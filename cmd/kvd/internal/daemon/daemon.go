@@ -164,12 +164,14 @@ func (d *nodeDaemon) checkPorts(ctx context.Context, addr string) error {
 }
 
 // attach binds the ports that depend on the node's address, and points the admin port at the node.
-// It runs when the node has been opened, and again after a conversion to a cluster.
+// It runs when the node has been opened, and again after a conversion to a cluster or the renewal of
+// a reverted disk.
 func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	s := d.s
+	previous := d.monitor.node.Load()
 	n := &servedNode{daemon: d, addr: c.Addr, node: c.Node, pin: c.Pin, cluster: c.Cluster,
 		identity: c.Identity, peerMetrics: c.PeerMetrics, openedIn: c.OpenedIn,
-		guard: c.Guard, requests: c.Requests, isConverted: d.monitor.node.Load() != nil,
+		guard: c.Guard, requests: c.Requests, isConverted: previous != nil && previous.cluster == nil,
 		memtableLimit: d.resources.memory.Memtable}
 	n.setPhase(status.Starting)
 	d.resources.connections.BorrowAbove(connectionShare(d.resources.memory), c.Requests)
@@ -201,7 +203,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	d.monitor.node.Store(n)
 	d.monitor.logNotices(d.log)
 	// The two goroutines follow d.monitor.node, so they keep running through a conversion.
-	if !n.isConverted {
+	if previous == nil {
 		s.recordKey(n.addr, n.pin, d.log)
 		go d.monitor.sample(ctx, d.log)
 		go d.resources.watch(ctx, &d.monitor, d.log)
