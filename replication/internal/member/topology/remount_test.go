@@ -1,6 +1,7 @@
 package topology_test
 
 import (
+	"errors"
 	"fmt"
 	"testing"
 	"time"
@@ -138,8 +139,14 @@ func TestRemountedVotersLoseNothing(t *testing.T) {
 					t.Fatal("no loss is reported beside the empty directories")
 				}
 				if joins { // a starting node asks for that
-					survivor.Core.Topology.Manager.ChangeMembers(remounted[0].Joining(), survivor.Core.Env.Now.Since+15*time.Second,
-						func(_, _ *ring.Topology, _ error) {})
+					join := remounted[0].Joining()
+					join.Addr = ""
+					survivor.Core.Topology.Manager.ChangeMembers(join, survivor.Core.Env.Now.Since+15*time.Second,
+						func(_, _ *ring.Topology, err error) {
+							if _, isInvalid := errors.AsType[*ring.ChangeError](err); isInvalid || err == nil {
+								t.Errorf("the join ends with %v", err)
+							}
+						})
 				}
 				remount(after)
 				s.RunFor(30 * time.Second)
