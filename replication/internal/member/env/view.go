@@ -49,6 +49,7 @@ type viewKey struct {
 
 	catchingUpForSloppy ring.PartitionSet
 	followsDiskLoss     bool
+	isOutdatedCopy      bool
 }
 
 // PublishedTopology returns the topology of the latest View. It is safe for concurrent use.
@@ -78,12 +79,12 @@ func (e *Env) CountsInQuorum(part ring.Partition) bool {
 	owners := v.place.Owners(part)
 	reached := 0
 	for _, id := range owners {
-		if l := v.links[id]; id == e.Self || (l != nil && l.Up) {
+		if l := v.links[id]; id == e.Self || (l != nil && l.Up && !l.IsExcluded()) {
 			reached++
 		}
 	}
 	isComplete := !v.catchingUp.Has(int(part)) && !v.losses.Has(int(part))
-	return isComplete && reached > len(owners)/2 && !e.IsReverted()
+	return isComplete && reached > len(owners)/2 && !e.IsReverted() && !v.isOutdatedCopy
 }
 
 // PeerState is what the subsystems of the control shard know about a peer. It is set only in the
@@ -116,6 +117,8 @@ func (e *Env) Publish(r RepairState) (isNewTopology bool) {
 		clockRound: e.Clocks.round, slow: e.slow, losses: e.Losses}
 	key.catchingUp, key.catchingUpForSloppy = r.CatchingUp()
 	key.followsDiskLoss = r.FollowsDiskLoss()
+	key.isOutdatedCopy = e.IsRestored() && len(e.Place.Members) > 1 &&
+		e.IsReplaced(e.Self, e.Config.Disk, e.StartedEmpty)
 	links, hasNewLinks := e.linksToPublish(old.links, r)
 	if key == old.viewKey && !hasNewLinks && !e.Clocks.hasNewReading {
 		return false
@@ -237,6 +240,10 @@ func (e *Env) policy(key []byte) version.Policy { return e.Replica.PolicyUnder(e
 
 // FollowsDiskLoss is CatchUp.FollowsDiskLoss in the shard's View.
 func (e *Env) FollowsDiskLoss() bool { return e.view.followsDiskLoss }
+
+// IsOutdatedCopy reports whether, in the shard's View, this node runs on a restored disk while
+// another member may have later writes; see IsReplaced.
+func (e *Env) IsOutdatedCopy() bool { return e.view.isOutdatedCopy }
 
 // IsCatchingUp reports whether, in the shard's View, local reads of a partition do not count toward
 // a quorum.
