@@ -57,7 +57,8 @@ func (v *Cluster) lossIssues() []Issue {
 	// Caches continue only once the voters have recorded the new disks.
 	if n, _, newDisk := v.voters(); n > 0 && 2*len(newDisk) >= n {
 		issue := lossIssue(v.losses(), "sloppy", "kvd node recover")
-		issue.Do = "if the disks still exist, start " + joinNodes(newDisk) + " on them again; " + issue.Do
+		issue.Do = "if the disks still exist, first stop all nodes that started empty, and then " +
+			"start them on those disks; " + issue.Do
 		return []Issue{issue}
 	}
 	return []Issue{lossIssue(v.losses(), "sloppy or for a cache", "kvd node accept-loss")}

@@ -3,6 +3,7 @@ package topology_test
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -69,7 +70,7 @@ func TestUnrecordedDiskCompletesNoQuorum(t *testing.T) {
 }
 
 // runOnEmptyDirectories restarts nodes without their volumes, and returns a function that stops
-// them, waits, and starts them on their volumes again.
+// them, waits, and starts them on their volumes again, the last one first.
 func runOnEmptyDirectories(s *sim.Cluster, nodes ...*sim.Node) (remount func(after time.Duration)) {
 	var volumes []*simdisk.Disk
 	for _, n := range nodes {
@@ -85,9 +86,10 @@ func runOnEmptyDirectories(s *sim.Cluster, nodes ...*sim.Node) (remount func(aft
 			n.Stop()
 		}
 		s.RunFor(after)
-		for i, n := range nodes {
+		for i, n := range slices.Backward(nodes) {
 			n.Disk = volumes[i]
 			n.Start()
+			s.RunFor(3 * time.Second)
 		}
 	}
 }
@@ -163,5 +165,32 @@ func TestRemountedVotersLoseNothing(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+// With one replica, a quorum needs no peer that could reject the copy.
+func TestRestoredOnlyReplicaServesNoQuorum(t *testing.T) {
+	s := sim.AtomicCluster(t, 3, 1)
+	owners, others := s.Owners("k")
+	n := owners[0]
+	mustPut(t, s, n, "k", "old")
+	backup := n.BackUp(3)
+	mustPut(t, s, n, "k", "new")
+
+	for _, other := range others {
+		other.Crash()
+	}
+	n.Restore(backup)
+	n.Start()
+	s.RunFor(10 * time.Second)
+	wantValueOrError(t, s, n, "k", "new")
+	if _, err := s.Put(n, "k", "lost", ring.Quorum, true); err == nil {
+		t.Error("the copy acknowledges a write")
+	}
+	if n.Core.Env.CountsInQuorum(ring.PartitionOf([]byte("k"))) {
+		t.Error("the copy gives digests")
+	}
+	if r, err := s.Get(n, "k", ring.One); err != nil || len(r.Values) != 1 {
+		t.Errorf("a read at ONE returns %q, %v", r.Values, err)
 	}
 }
