@@ -9,7 +9,6 @@ import (
 	"kvd/replication/access"
 	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/feed/feedserver"
-	"kvd/replication/internal/invariants"
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
@@ -32,6 +31,8 @@ type Core struct {
 	duplicates map[ring.NodeID]duplicateID // IDs that several nodes use; see NoteDuplicate
 	health     healthState
 	FullCaches FullCaches
+	// startEffects are those of New, such as storage work. The first step returns them.
+	startEffects []env.Effect
 
 	// Fixed after New.
 	Shards [1 + env.DataShards]*Shard // by number
@@ -101,9 +102,7 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 		c.Shards[number] = c.newShard(number, counts, rand.New(rand.NewPCG(seed, uint64(number))))
 	}
 	c.batch = c.NewBatch(&c.Counts)
-	if invariants.Enabled {
-		invariants.Assert(len(e.Output.Effects) == 0, "only a step has effects")
-	}
+	c.startEffects = e.Effects
 	return c
 }
 
@@ -147,6 +146,8 @@ func (c *Core) runControl(now env.Instant, inputs []input, out *env.Output) {
 	// The lateness of this step shows whether the node is short of CPU time; see Env.NoteTimer.
 	due := max(c.wakeAt.Get(), c.Env.Now.Since) // 0 in the first step
 	c.begin(now, out)
+	c.Env.Effects = append(c.Env.Effects, c.startEffects...)
+	c.startEffects = nil
 	if due > 0 {
 		c.Env.NoteTimer(due)
 	}
