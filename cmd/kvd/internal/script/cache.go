@@ -124,7 +124,11 @@ func (c *Cache) remove(s *Script) {
 // compile compiles a script, and removes it from the cache if it is invalid.
 func (c *Cache) compile(s *Script, meter *memory.Meter) (*lua.FunctionProto, error) {
 	source := string(s.Text)
-	needed := compileBytes(source)
+	if s.HasShebang {
+		source = source[strings.IndexByte(source, '\n'):] // the newline preserves line numbers
+	}
+
+	needed, err := survey(source, sourceName)
 	if !meter.Use(needed) {
 		return nil, memory.ErrShort
 	}
@@ -132,11 +136,12 @@ func (c *Cache) compile(s *Script, meter *memory.Meter) (*lua.FunctionProto, err
 	// The memory is needed only during this call. Lowering Data keeps it out of later reservations,
 	// but does not release the one that Use has just made.
 	meter.Data -= needed
-	if s.HasShebang {
-		source = source[strings.IndexByte(source, '\n'):] // the newline preserves line numbers
+	var proto *lua.FunctionProto
+	var size int64
+	if err == nil {
+		proto, size, err = compile(source, sourceName)
 	}
 
-	proto, size, err := compile(source, sourceName)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 

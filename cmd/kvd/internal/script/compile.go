@@ -25,7 +25,8 @@ func init() {
 }
 
 // compile parses a Lua chunk, rewrites its syntax tree (instrument.go) and compiles it. It returns
-// the code, and an estimate of its size in memory.
+// the code, and an estimate of its size in memory. The chunk must have passed survey, whose result
+// the caller must have reserved.
 func compile(source, name string) (proto *lua.FunctionProto, size int64, err error) {
 	defer func() {
 		if fault := recover(); fault != nil { // the instrumenter reports its errors in this way
@@ -56,11 +57,6 @@ func compile(source, name string) (proto *lua.FunctionProto, size int64, err err
 		return nil, 0, err
 	}
 	return proto, int64(len(source)) + finish(proto), nil
-}
-
-// compileBytes estimates the memory that compile needs for the syntax tree and the functions.
-func compileBytes(source string) int {
-	return 64*len(source) + (1+strings.Count(source, "function"))*(20<<10)
 }
 
 // finish completes a compiled function and those nested in it, and returns their size in memory. It

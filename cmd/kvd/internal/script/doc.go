@@ -5,6 +5,7 @@
 //
 //	engine.go cache.go        the entry points and the script cache
 //	admission.go              quick, medium and slow scripts, and their queues
+//	survey.go                 the measurement of a text before it is parsed
 //	compile.go instrument.go  compilation, and the rewriting of the syntax tree
 //	instructions.go table.go  the instructions that replace those of gopher-lua; tables
 //	machine.go                one interpreter: its globals, errors and protected calls

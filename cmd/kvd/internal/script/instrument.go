@@ -30,6 +30,9 @@ const (
 	maxCompileWork = 100_000_000
 )
 
+// tooDeep begins with the words of Lua.
+const tooDeep = "chunk has too many syntax levels: the limit is 500"
+
 // instrumenter rewrites a syntax tree so that each concatenation and each closure is a call of an
 // operator function, which accounts for the memory that it allocates. It also avoids the constructs
 // that gopher-lua compiles incorrectly.
@@ -69,8 +72,8 @@ func (r *instrumenter) enter(n ast.PositionHolder) {
 	r.work += r.depth + len(r.scope) + len(r.constants)
 	switch {
 	case r.depth > maxNesting:
-		reject(n, "chunk has too many syntax levels")
-	case r.work > maxCompileWork || r.functions > maxFunctions:
+		reject(n, tooDeep)
+	case r.work > maxCompileWork:
 		reject(n, "the script is too complex: pass its data as arguments")
 	}
 }
@@ -275,6 +278,7 @@ func (r *instrumenter) assign(s ast.Stmt, targets, values []ast.Expr) ast.Stmt {
 		return ident(s, temps.Names[len(temps.Names)-1])
 	}
 	operand := func(e ast.Expr, later []ast.Expr) ast.Expr {
+		r.work += len(later)
 		e = r.expr(e)
 		isAssigned := func(target ast.Expr) bool { return nameOf(target) == nameOf(e) }
 		if r.isLocal(e) && !slices.ContainsFunc(later, isAssigned) {

@@ -65,6 +65,7 @@ var (
 	frameFunction = frameFieldOf[*lua.LFunction]("Fn")
 	frameNextPC   = frameFieldOf[int]("Pc")
 	frameBase     = frameFieldOf[int]("LocalBase")
+	frameIndex    = frameFieldOf[int]("Idx")
 )
 
 func frameFieldOf[F any](name string) field[callFrame, F] {
@@ -76,6 +77,14 @@ func frameFieldOf[F any](name string) field[callFrame, F] {
 func currentFrame(l *lua.LState) (proto *lua.FunctionProto, pc, base int) {
 	frame := *frameOf.of(l)
 	return (*frameFunction.of(frame)).Proto, *frameNextPC.of(frame) - 1, *frameBase.of(frame)
+}
+
+// callDepth returns the number of calls below the running function.
+func callDepth(l *lua.LState) int {
+	if frame := *frameOf.of(l); frame != nil {
+		return *frameIndex.of(frame)
+	}
+	return 0
 }
 
 // closeUpvalues closes the upvalues at and above a stack index. Their list is sorted by index.

@@ -263,7 +263,15 @@ func (m *machine) load(source string) int {
 		return m.push(lua.LNil, lua.LString("the chunk is longer than 256 KiB"))
 	}
 	m.promote(medium) // a script that compiles must wait for admission; see admission.go
-	proto, size, err := compile(source, abridge(m.optionalString(2, "[string]")))
+	name := abridge(m.optionalString(2, "[string]"))
+	var proto *lua.FunctionProto
+	var size int64
+	needed, err := survey(source, name)
+	if err == nil {
+		m.reserveBriefly(needed)
+		proto, size, err = compile(source, name)
+	}
+
 	m.check()
 	if err != nil {
 		return m.push(lua.LNil, m.newString(err.Error()))

@@ -66,6 +66,7 @@ func jsonEncode(m *machine) int {
 
 func (e *jsonEncoder) encode(value lua.LValue, depth int) {
 	e.m.step(1)
+	e.m.descend(depth)
 	switch v := value.(type) {
 	case lua.LString:
 		e.encodeString(string(v))
@@ -213,6 +214,7 @@ func (d *jsonDecoder) accept(token string) bool {
 
 func (d *jsonDecoder) decode(depth int) lua.LValue {
 	d.m.step(4)
+	d.m.descend(depth)
 	switch {
 	case d.accept(`"`):
 		return d.decodeString()

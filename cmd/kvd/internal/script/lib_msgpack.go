@@ -181,6 +181,7 @@ func (u *unpacker) number(size int) uint64 { return readUint(u.take(uint64(size)
 
 func (u *unpacker) unpack(depth int) lua.LValue {
 	u.m.step(1)
+	u.m.descend(depth)
 	if depth > maxUnpackDepth {
 		u.m.abort(errStack)
 	}

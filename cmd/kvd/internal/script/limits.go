@@ -54,6 +54,8 @@ type meter struct {
 	pinned    int64 // the part of bytes that is not in Lua values, which measure thus cannot find
 	reserved  int64 // in Invocation.Meter; at least bytes
 	measureAt int64 // the value of bytes above which the next measurement is due
+
+	stackBytes int // see reserveStacks
 }
 
 // instructionHook runs code before each instruction. gopher-lua has no such hook, but it calls the
@@ -105,6 +107,7 @@ func (m *machine) check() {
 	case m.admitted != quick && m.kills != m.engine.kills.Load():
 		m.abort(errKilled)
 	}
+	m.reserveStacks(callDepth(m.state))
 	m.promote(classOf(used))
 }
 
@@ -178,6 +181,43 @@ func (m *machine) tryCharge(bytes int64) error {
 		}
 	}
 	return nil
+}
+
+// reserveBriefly reserves memory of the node that is freed before the script continues. It does not
+// count toward the limit of the script.
+func (m *machine) reserveBriefly(bytes int) {
+	if !m.Meter.Use(bytes) {
+		m.abort(memory.ErrShort)
+	}
+	m.Meter.Data -= bytes
+}
+
+// reserveStacks reserves the memory by which the stacks have outgrown those of a new interpreter.
+// They have limits of their own, and so do not count toward that of the script. But any number of
+// scripts may keep them while they wait for admission or for the store.
+func (m *machine) reserveStacks(depth int) {
+	const (
+		stackSlotBytes = 16
+		levelBytes     = 1 << 10 // of the Go stack, which doubles when it grows
+		freeLevels     = 32
+	)
+	needed := stackSlotBytes*(len(*m.stack)-initialStackSlots) + levelBytes*max(depth-freeLevels, 0)
+	if needed <= m.stackBytes {
+		return
+	}
+	m.Meter.Script += needed - m.stackBytes
+	m.stackBytes = needed
+	if !m.Meter.Cover() {
+		m.abort(memory.ErrShort)
+	}
+}
+
+// descend accounts for a level of recursion in a library function.
+func (m *machine) descend(depth int) {
+	const interval = 32
+	if depth%interval == interval-1 {
+		m.reserveStacks(callDepth(m.state) + depth)
+	}
 }
 
 // Hold implements Memory. Unlike charge, it only records a failure and does not panic, because the

@@ -95,6 +95,7 @@ func (m *machine) index(object, key lua.LValue) lua.LValue {
 		case handler.Type() == lua.LTFunction:
 			return m.call(handler, object, key)
 		default:
+			m.step(1) // each table of the chain hashes the key, which may be long
 			object = handler
 		}
 	}
@@ -122,6 +123,7 @@ func (m *machine) assign(object, key, value lua.LValue) {
 			m.call(object, t, key, value)
 			return
 		}
+		m.step(1)
 	}
 	m.raise("loop in settable")
 }

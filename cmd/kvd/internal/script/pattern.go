@@ -38,6 +38,7 @@ func (p *matcher) matchAt(s int) int {
 
 func (p *matcher) match(s, i int) int {
 	p.depth++
+	p.m.descend(p.depth)
 	if p.depth > maxPatternDepth {
 		p.m.abort(errStack)
 	}

@@ -99,6 +99,7 @@ func (m *machine) writeReply(value lua.LValue, depth int) {
 	w := m.Reply
 	m.charge(framing)
 	m.step(1)
+	m.descend(depth)
 
 	switch v := value.(type) {
 	case lua.LString:
