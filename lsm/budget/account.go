@@ -108,20 +108,29 @@ func (a *Account) TrySpare(n int64) bool {
 
 // Reserve reserves n bytes. It waits for at most MaxWait, or until ctx is done, and then fails with
 // an error that matches ErrExhausted.
-func (a *Account) Reserve(ctx context.Context, n int64) error {
+func (a *Account) Reserve(ctx context.Context, n int64) error { return a.reserve(ctx, n, 0) }
+
+// Extend is Reserve for a request that holds some bytes of the account already, and keeps them
+// while it waits. It does not wait long for memory that only this request could release.
+func (a *Account) Extend(ctx context.Context, held, n int64) error {
+	return a.reserve(ctx, n, held+n)
+}
+
+// reserve reserves n bytes for a request that then has the given total, which is 0 if unknown.
+func (a *Account) reserve(ctx context.Context, n, total int64) error {
 	if a.TryReserve(n) {
 		return nil
 	}
 
 	m := a.memory
 	m.mu.Lock()
-	if level := m.levelLocked(a, n); n > level {
+	if level := m.levelLocked(a, n); max(n, total) > level {
 		m.refused++
 		m.mu.Unlock()
-		return tooLarge(n, level)
+		return tooLarge(max(n, total), level)
 	}
 
-	w := &waiter{account: a, bytes: n, granted: make(chan struct{})}
+	w := &waiter{account: a, bytes: n, total: total, held: a.held, granted: make(chan struct{})}
 	position := m.waiters.PushBack(w)
 	m.grantLocked() // memory may have been released since TryReserve
 	m.mu.Unlock()
@@ -171,7 +180,7 @@ func tooLarge(needed, level int64) error {
 
 // await reports whether w is granted in time. Meanwhile, it evicts the clients that become overdue.
 func (m *Memory) await(ctx context.Context, w *waiter) bool {
-	const checks = 4
+	const checks = 8
 	ticker := time.NewTicker(MaxWait / checks)
 	defer ticker.Stop()
 
@@ -184,11 +193,25 @@ func (m *Memory) await(ctx context.Context, w *waiter) bool {
 		case <-ticker.C:
 			m.mu.Lock()
 			m.evictLocked(w.account, w.bytes)
+			isHopeless := m.isHopelessLocked(w)
+			w.held = w.account.held
 			m.mu.Unlock()
+			if isHopeless {
+				return false
+			}
 		}
 	}
 
 	return false
+}
+
+// isHopelessLocked reports whether w is in its own way: it lacks memory that its own account holds,
+// and the account has released none since the last check. A small request keeps waiting, because
+// that memory then belongs to the other requests of its connection, which may only be slow.
+func (m *Memory) isHopelessLocked(w *waiter) bool {
+	a := w.account
+	isLarge := w.total > m.levelLocked(a, w.bytes)/4
+	return isLarge && a.held >= w.held && errors.Is(m.refusalLocked(a, w.bytes), ErrTooLarge)
 }
 
 // Charge adds n bytes that are allocated already and cannot be refused, such as the response to a

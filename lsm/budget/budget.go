@@ -55,6 +55,8 @@ type Memory struct {
 type waiter struct {
 	account *Account
 	bytes   int64
+	total   int64 // what its request needs in all, or 0 if that is unknown; see Account.Extend
+	held    int64 // by the account, at the last check
 	granted chan struct{}
 }
 

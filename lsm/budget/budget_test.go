@@ -170,3 +170,32 @@ func TestConcurrentAccountsStayWithinTheLimit(t *testing.T) {
 		}
 	})
 }
+
+func TestRequestDoesNotWaitForItsOwnMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const mib = 1 << 20
+		for _, c := range []struct {
+			name                string
+			others, held, bytes int64 // the account holds 60 MiB, of which the request knows held
+			want                error
+			wait                time.Duration
+		}{
+			{"beyond the level", 0, 60 * mib, 20 * mib, ErrTooLarge, 0},
+			{"beyond it with the connection's memory", 0, 0, 20 * mib, ErrTooLarge, MaxWait / 8},
+			{"beyond what an idle node leaves", mib, 60 * mib, 15 * mib, ErrTooLarge, MaxWait / 8},
+			{"one of many in a pipeline", 10 * mib, 0, 6 * mib, ErrTooLarge, MaxWait},
+			{"on a busy node", 14 * mib, 60 * mib, 10 * mib, ErrExhausted, MaxWait},
+		} {
+			m := NewMemory(100 * mib)
+			m.NewAccount(nil).Charge(c.others)
+			a := m.NewAccount(nil)
+			a.Charge(60 * mib)
+			began := time.Now()
+			err := a.Extend(t.Context(), c.held, c.bytes)
+			isRight := err != nil && errors.Is(err, ErrTooLarge) == (c.want == ErrTooLarge)
+			if !isRight || time.Since(began) != c.wait {
+				t.Errorf("%s: %v after %v", c.name, err, time.Since(began))
+			}
+		}
+	})
+}

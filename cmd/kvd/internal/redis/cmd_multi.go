@@ -148,7 +148,7 @@ func (s *session) keep(size int) error {
 		return nil
 	}
 	more := max(size-s.kept, keptStep)
-	if err := s.Account.Reserve(s.Context, int64(more)); err != nil {
+	if err := s.Account.Extend(s.Context, int64(s.kept), int64(more)); err != nil {
 		return err
 	}
 	s.kept += more

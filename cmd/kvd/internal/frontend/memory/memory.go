@@ -186,7 +186,8 @@ func (m *Meter) Err() error {
 func (m *Meter) Refusal() error { return m.refusal }
 
 // Retry calls attempt until it does not fail with ErrShort, and waits for the missing memory in
-// between. After budget.MaxWait it fails with an error that matches budget.ErrExhausted.
+// between. After budget.MaxWait it fails with an error that matches budget.ErrExhausted, and much
+// sooner if the command can never fit; see budget.Account.Extend.
 func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 	err := attempt()
 	if err == nil || m == nil || !errors.Is(err, ErrShort) {
@@ -206,8 +207,13 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 	defer cancel()
 
 	for errors.Is(err, ErrShort) && m.wanted > 0 {
-		if m.await(ctx) != nil {
+		if cause := m.await(ctx); cause != nil {
 			m.Reservation.hasTimedOut.Store(true)
+			// The first attempt may have stopped early because the node was busy. Without responses
+			// of the store, a later one does not overstate the need.
+			if errors.Is(cause, budget.ErrTooLarge) && m.Reservation.lease.IsEmpty() {
+				return cause
+			}
 			return refusal
 		}
 		err = attempt()
@@ -246,7 +252,7 @@ func (m *Meter) await(ctx context.Context) error {
 		m.Owner.DropAttempt()
 	}
 	m.Keep(0)
-	if err := r.account.Reserve(ctx, int64(wanted)); err != nil {
+	if err := r.account.Extend(ctx, 0, int64(wanted)); err != nil {
 		return err
 	}
 	r.adopt(wanted)

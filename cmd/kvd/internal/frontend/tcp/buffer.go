@@ -138,7 +138,8 @@ func (b *Buffer) reserve(wanted inputSize) error {
 		if !b.IsAuthenticated {
 			return budget.ErrExhausted
 		}
-		if err := c.Account.Reserve(c.Context, b.cost(next)-b.cost(b.granted)); err != nil {
+		held := b.cost(b.granted)
+		if err := c.Account.Extend(c.Context, held, b.cost(next)-held); err != nil {
 			return err
 		}
 	}
