@@ -374,3 +374,19 @@ func TestBatchThatCanNeverFitIsNotRetried(t *testing.T) {
 		}
 	})
 }
+
+func TestTransactionThatCanNeverFitIsNotRetryable(t *testing.T) {
+	testform.Slow(t)
+	onLimitedNodes(t, func(t *testing.T, n limitedNode) {
+		var txn client.Txn
+		for _, key := range n.fill(t, "atomic/{t}") {
+			txn.Writes = append(txn.Writes, client.TxnWrite{Key: key, Delete: true})
+		}
+		// A standalone node reads one value at a time, so the transaction fits there.
+		_, err := n.client.Transact(t.Context(), txn)
+		isFinal := errors.Is(err, wire.ErrTxnTooLarge) && strings.Contains(err.Error(), "--memory")
+		if isFinal != strings.HasSuffix(t.Name(), "cluster") {
+			t.Error(err)
+		}
+	})
+}

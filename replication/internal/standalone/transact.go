@@ -24,7 +24,10 @@ func (s *Store) Transact(ctx context.Context, txn *wire.Txn) (wire.TxnResult, er
 	var m readMemory
 	defer m.release()
 
-	if err := s.prefetch(ctx, &m, txn); err != nil {
+	if err := s.prefetch(ctx, &m, txn); errors.Is(err, budget.ErrTooLarge) {
+		// The protocol would report the error itself as an overload, after which clients retry.
+		return wire.TxnResult{}, fmt.Errorf("%w: %s", wire.ErrTxnTooLarge, err.Error())
+	} else if err != nil {
 		return wire.TxnResult{}, err
 	}
 

@@ -30,6 +30,8 @@ type retention struct {
 type retained struct {
 	account *budget.Account
 	bytes   int
+	// isTooLarge means that the request has lacked memory through its own size; see RetainForTxn.
+	isTooLarge bool
 }
 
 // UseMemory sets the budget of all shards. It must be called before the first step.
@@ -45,6 +47,21 @@ func (e *Env) Retain(o Origin, n int) bool {
 		return true
 	}
 	return e.shared.retention.reserve(o, func(int) int { return n })
+}
+
+// RetainForTxn is Retain for the current values of a transaction's keys. If they exceed the share
+// of one request, the transaction is not reported as overloaded, because a retry would fail too.
+func (e *Env) RetainForTxn(o Origin, n int) bool {
+	if e.Retain(o, n) {
+		return true
+	}
+	r := &e.shared.retention
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if h := r.held[o]; h != nil && int64(h.bytes+n) > r.memory.Limit()/4*3 {
+		h.isTooLarge = true
+	}
+	return false
 }
 
 // reserve adds to the reservation of a request, and reports whether the budget allows that. The
@@ -96,6 +113,9 @@ func (e *Env) fitResponse(o Origin, response []byte) []byte {
 	defer r.mu.Unlock()
 
 	if h := r.held[o]; h != nil {
+		if h.isTooLarge && attempt.StatusOf(response) == wire.StatusOverloaded {
+			response = wire.AppendError(nil, errValuesExceedMemory)
+		}
 		e.accounts = append(e.accounts, h.account)
 		delete(r.held, o)
 		r.count.Add(-1)
@@ -105,3 +125,6 @@ func (e *Env) fitResponse(o Origin, response []byte) []byte {
 
 var errResponseDropped = fmt.Errorf("%w: the node has no memory for the response",
 	wire.ErrInDoubt)
+
+var errValuesExceedMemory = fmt.Errorf("%w: the current values of its keys exceed the memory for "+
+	"one request; use fewer keys, or raise --memory", wire.ErrTxnTooLarge)
