@@ -9,8 +9,8 @@ import (
 // maxNoWaitPeekKeys is the largest number of keys that a non-blocking step peeks at once.
 const maxNoWaitPeekKeys = 64
 
-// maxGrownBytes is the size from which Peek does not append to Txn.buf. Growing the buffer copies
-// it, and the values that were returned earlier keep each old copy alive.
+// maxGrownBytes is the size from which Get and Peek no longer append to Txn.buf. Growing the buffer
+// copies it, and the values that were returned earlier keep each old copy alive.
 const maxGrownBytes = 1 << 20
 
 // errTorn fails a step of a read-only transaction whose keys changed between two of its reads.
@@ -33,16 +33,17 @@ func (t *Txn) Peek(keys ...[]byte) []localtxn.Held {
 		return states
 	}
 
-	if len(keys) > maxNoWaitPeekKeys || len(t.buf) > maxGrownBytes {
+	if len(keys) > maxNoWaitPeekKeys || t.retired+len(t.buf) > maxGrownBytes {
 		// The values get a buffer of their own, which is freed when the caller drops them. They do
 		// not count toward MaxTxnBytes.
 		const typicalBytes = 3 << 10
-		defer func(kept []byte) { t.buf = kept }(t.buf)
+		defer func(kept []byte, retired int) { t.buf, t.retired = kept, retired }(t.buf, t.retired)
+		t.retired = 0
 		t.buf = make([]byte, 0, len(keys)*typicalBytes)
 	}
 
 	for i, key := range keys {
-		states[i] = t.Get(key)
+		states[i] = t.visible(key, t.read(key))
 	}
 
 	if !t.ordered && t.snapshot == nil && guard.key != nil &&

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
@@ -43,12 +44,19 @@ type Txn struct {
 	step         int            // index of the current step's first write
 	err          error          // of the current step
 	buf          []byte         // backs the values that were read
+	retired      int            // bytes of the earlier buffers; see Get
 	size         int            // bytes written, including per-write overhead
 	dropped      int            // bytes of the values that later writes have replaced
 	lastRead     lastRead
 	readUnsynced bool // a read returned data that is not yet durable
 	isDiskFull   bool // the disk was full when the transaction began
 	hasRead      bool // the current step has read a key
+
+	began      time.Time // see checkTime in txntime.go
+	operations int       // reads and steps so far
+	isLate     bool
+
+	large map[string]storedState // the large values that Has has read, without their contents
 
 	isTorn   bool          // a write has come between two reads that must be consistent; see Peek
 	snapshot *lsm.Snapshot // what a repeated View reads; otherwise nil
@@ -71,7 +79,7 @@ type lastRead struct {
 const maxTxnBytes = kv.MaxBatchBytes - kv.MaxValueBytes
 
 // Bytes returns how much of MaxTxnBytes the transaction has used.
-func (t *Txn) Bytes() int { return max(len(t.buf), t.size) }
+func (t *Txn) Bytes() int { return max(t.retired+len(t.buf), t.size) }
 
 // storedState is the state of a key with the expiry time that is stored, even if it is hidden. An
 // expiry time that comes from the default TTL of a cache bucket is hidden from clients, so Get
@@ -90,6 +98,7 @@ func (t *Txn) Fail(err error) { t.err = cmp.Or(t.err, err) }
 // Step ends the current step and begins the next. If the current step has failed, Step discards its
 // writes and returns its error.
 func (t *Txn) Step() error {
+	t.checkTime()
 	err := t.err
 	t.err = nil
 	if err != nil {
@@ -111,7 +120,15 @@ func (t *Txn) Step() error {
 
 // Get returns the state of a key. If the key cannot be read, the step fails.
 func (t *Txn) Get(key []byte) localtxn.Held {
-	s := t.read(key)
+	if len(t.buf) > maxGrownBytes {
+		t.retired += len(t.buf)
+		t.buf = make([]byte, 0, maxGrownBytes+maxNoWaitValueBytes)
+	}
+	return t.visible(key, t.read(key))
+}
+
+// visible returns the state of a key as clients see it.
+func (t *Txn) visible(key []byte, s storedState) localtxn.Held {
 	if _, isCached := t.s.Caches().Of(key); isCached && s.hidesExpiry {
 		s.Expires = 0
 	}
@@ -127,10 +144,13 @@ func (t *Txn) read(key []byte) storedState {
 	if t.err == localtxn.ErrWouldBlock {
 		return storedState{} // the caller will repeat the step
 	}
+	if !t.checkTime() {
+		return storedState{}
+	}
 
 	at := len(t.buf)
-	if at > maxTxnBytes {
-		t.err = cmp.Or(t.err, error(&kv.BatchSizeError{Bytes: at}))
+	if size := t.retired + at; size > maxTxnBytes {
+		t.err = cmp.Or(t.err, error(&kv.BatchSizeError{Bytes: size}))
 		return storedState{}
 	}
 
@@ -203,12 +223,31 @@ func (t *Txn) read(key []byte) storedState {
 }
 
 // Has is like Get, but omits the value, which then does not count toward MaxTxnBytes.
-func (t *Txn) Has(key []byte) localtxn.Held {
+func (t *Txn) Has(key []byte) localtxn.Held { return t.visible(key, t.readWithoutValue(key)) }
+
+// readWithoutValue is read for a caller that does not need the value. The engine still copies it,
+// and no limit counts those copies, so a large value is read only once. That needs the lock,
+// without which the key can change between two reads.
+func (t *Txn) readWithoutValue(key []byte) storedState {
+	if s, isKnown := t.large[string(key)]; isKnown && t.written(key) == nil {
+		t.hasRead = true
+		t.lastRead = lastRead{key, s.Expires, s.Version}
+		return s
+	}
+
 	at := len(t.buf)
-	h := t.Get(key)
+	s := t.read(key)
+	isLarge := len(t.buf)-at > len(key)+maxNoWaitValueBytes
 	t.buf = t.buf[:at]
-	h.Value = nil
-	return h
+	s.Value = nil
+
+	if isLarge && t.ordered && t.err == nil {
+		if t.large == nil {
+			t.large = map[string]storedState{}
+		}
+		t.large[string(key)] = s
+	}
+	return s
 }
 
 // TTL returns the milliseconds until the value of a key expires, 0 if it never does.
@@ -248,7 +287,8 @@ func heldOf(object, key []byte, now int64) (storedState, error) {
 	h := storedState{localtxn.Held{Value: d.Rest, Expires: int64(expires), Version: at}, isHidden}
 	switch {
 	case d.Reason != "":
-		return storedState{}, fmt.Errorf("%w: key %q", &version.ObjectError{Reason: d.Reason}, key)
+		err := &version.ObjectError{Reason: d.Reason}
+		return storedState{}, fmt.Errorf("%w: key %.100q", err, key)
 	case h.Expires > 0 && h.Expires <= now:
 		return storedState{}, nil
 	}

@@ -37,7 +37,7 @@ func (t *Txn) Keys(prefix []byte, visit func(key []byte) bool) {
 
 	t.readUnsynced = true // an absent key may be a deletion that is not durable yet
 	it := t.s.IterAt(prefix, replica.PrefixEnd(prefix), t.now)
-	for size := 0; it.Next(); {
+	for size := 0; t.checkTime() && it.Next(); {
 		size += len(it.Key()) + it.ValueBytes()
 		if size > maxTxnBytes {
 			t.Fail(&kv.BatchSizeError{Bytes: size})

@@ -31,7 +31,7 @@ func (t *Txn) replace(w *txnWrite) bool {
 	}
 
 	old := &t.writes[i]
-	t.dropped += len(old.Value)
+	t.countDropped(old, w)
 	t.size -= old.size()
 	old.storedState = w.storedState
 	return true
@@ -46,9 +46,17 @@ func (t *Txn) dropReplaced() {
 		}
 		old := &t.writes[w.replaces-1]
 		w.oldExpires = old.oldExpires
-		t.dropped += len(old.Value)
+		t.countDropped(old, w)
 		t.size -= len(old.Value)
 		old.Value = nil
 		old.isReplaced = true
+	}
+}
+
+// countDropped counts the value of old, unless w has it in the same memory. Such a value has been
+// changed in place or not at all, which takes no time in proportion to its size.
+func (t *Txn) countDropped(old, w *txnWrite) {
+	if len(old.Value) > 0 && &old.Value[0] != &w.Value[0] {
+		t.dropped += len(old.Value)
 	}
 }

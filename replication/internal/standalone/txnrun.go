@@ -1,8 +1,10 @@
 package standalone
 
 import (
+	"bytes"
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
@@ -20,7 +22,7 @@ var txnPool = sync.Pool{New: func() any { return new(Txn) }}
 func (t *Txn) begin(s *Store, now time.Time, mayBlock bool) {
 	clear(t.writes) // of an earlier attempt
 	*t = Txn{s: s, now: now.UnixMilli(), mayBlock: mayBlock, writes: t.writes[:0],
-		buf: t.buf[:0], keys: t.keys}
+		buf: t.buf[:0], keys: t.keys, began: now}
 	t.keys.Reset()
 }
 
@@ -90,8 +92,10 @@ func (s *Store) ViewBatch(now time.Time, do func(t *Txn)) error {
 	return nil
 }
 
-// prefetch reads the small, local values of t.uncached into the cache.
+// prefetch removes repeated keys from t.uncached, and reads its small, local values into the cache.
 func (t *Txn) prefetch() {
+	slices.SortFunc(t.uncached, bytes.Compare)
+	t.uncached = slices.CompactFunc(t.uncached, bytes.Equal)
 	if len(t.uncached) < 2 {
 		return // there is nothing to overlap
 	}
@@ -145,6 +149,10 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 			// prefetch skips large values and those in an object store, so read each key as well. A
 			// key whose store is unreachable fails its step in the next attempt.
 			for _, key := range t.uncached {
+				// The context of a front end has a deadline, but no timer.
+				if deadline, ok := ctx.Deadline(); ok && time.Now().After(deadline) {
+					return context.DeadlineExceeded
+				}
 				_, err := t.getOnce(ctx, nil, s.lower(key)) // by its storage key
 				if errors.Is(err, budget.ErrExhausted) {
 					return err

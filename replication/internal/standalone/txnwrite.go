@@ -103,15 +103,13 @@ func (t *Txn) write(w txnWrite) {
 }
 
 // expiryOf returns the stored expiry time of a key's value. It ignores read errors other than
-// ErrWouldBlock, so that a corrupt value can be overwritten.
+// ErrWouldBlock, so that a corrupt value can be overwritten. Step reports that the time is up.
 func (t *Txn) expiryOf(key []byte) int64 {
 	if w := t.written(key); w == nil && string(t.lastRead.key) == string(key) {
 		return t.lastRead.expires
 	}
 	err := t.err
-	at := len(t.buf)
-	end := t.read(key).Expires
-	t.buf = t.buf[:at]
+	end := t.readWithoutValue(key).Expires
 	if t.err != localtxn.ErrWouldBlock {
 		t.err = err
 	}
