@@ -16,9 +16,9 @@ type Metered struct {
 	// Writes means that the command may store a changed copy of what it reads.
 	Writes bool
 
-	reads int             // the number of calls of Get and Peek
-	bytes int             // Txn.Bytes after the last read
-	seen  map[string]bool // the keys that were read without making the transaction grow
+	reads   int            // the number of calls of Get and Peek
+	bytes   int            // Txn.Bytes after the last read
+	charged map[string]int // by key, the most that one read has needed; see cost
 }
 
 // Get implements Txn.
@@ -27,7 +27,7 @@ func (t *Metered) Get(key []byte) localtxn.Held {
 		return localtxn.Held{}
 	}
 	h := t.Txn.Get(key)
-	if !t.Reserve(t.cost(key, h.Value, t.hasGrown())) {
+	if !t.Reserve(t.cost(key, h.Value, t.growth())) {
 		return localtxn.Held{}
 	}
 	return h
@@ -37,9 +37,9 @@ func (t *Metered) Get(key []byte) localtxn.Held {
 func (t *Metered) Peek(keys ...[]byte) []localtxn.Held {
 	states := t.Txn.Peek(keys...)
 	size := 0
-	hasGrown := t.hasGrown()
+	growth := t.growth()
 	for i := range states {
-		size += t.cost(keys[i], states[i].Value, hasGrown)
+		size += t.cost(keys[i], states[i].Value, growth)
 	}
 	if !t.Reserve(size) {
 		clear(states)
@@ -71,37 +71,39 @@ func (t *Metered) touchGuard(key []byte) {
 	}
 }
 
-// hasGrown reports whether the transaction has grown since the previous read. If it has not, the
-// read may have returned a value that the transaction already holds; see cost. For the first few
-// reads, hasGrown returns true without checking.
-func (t *Metered) hasGrown() bool {
-	const few = 8
+// growth returns by how much the transaction has grown since the previous read.
+func (t *Metered) growth() int {
 	t.reads++
-	if t.reads <= few {
-		return true
-	}
 	previous := t.bytes
 	t.bytes = t.Txn.Bytes()
-	return t.bytes != previous
+	return max(t.bytes-previous, 0)
 }
 
-// cost returns the memory for a value that has been read. Some transactions keep one copy of each
-// key. A key that is read again without making the transaction grow therefore needs no more memory,
-// even if it is also written again.
-func (t *Metered) cost(key, value []byte, hasGrown bool) int {
-	if !hasGrown && len(value) > 0 {
-		if t.seen[string(key)] {
-			return 0
-		}
-		if t.seen == nil {
-			t.seen = map[string]bool{}
-		}
-		t.seen[string(key)] = true
-	}
+// cost returns the memory for a value that has been read. A transaction may keep one copy of each
+// key, and only the last of its writes. A key that is read again therefore needs only the memory by
+// which its value or the transaction has grown, even if it is also written again.
+func (t *Metered) cost(key, value []byte, growth int) int {
+	copies := 1
 	if t.Writes {
-		return (1 + memory.WriteCopies) * len(value)
+		copies += memory.WriteCopies
 	}
-	return len(value)
+
+	// A record of the key is not worth its allocation for a small value that is certainly new, or
+	// that is among the first few.
+	const few, small = 8, 16 << 10
+	needed := copies * len(value)
+	if len(value) < small && (t.reads <= few || growth >= len(value)) {
+		return needed
+	}
+
+	before := t.charged[string(key)]
+	if needed > before {
+		if t.charged == nil {
+			t.charged = map[string]int{}
+		}
+		t.charged[string(key)] = needed
+	}
+	return max(needed-before, copies*min(growth, len(value)))
 }
 
 // ReserveScratch is Reserve for memory that is freed when the command ends.

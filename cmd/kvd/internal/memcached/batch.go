@@ -8,6 +8,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
+	"kvd/replication/localtxn"
 )
 
 // maxResults is the maximum number of keys that one batch processes.
@@ -160,7 +161,7 @@ func (b *batch) work(t frontend.Txn) {
 
 			r := &b.results[:n+1][n]
 			q.apply(&b.txn, b.storedKey(key), r)
-			if r.err == memory.ErrShort {
+			if r.err == memory.ErrShort || (r.err == localtxn.ErrTooSlow && n > 0) {
 				*r = result{}
 				return
 			}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
@@ -154,8 +155,8 @@ func (b *batch) DropAttempt() {
 }
 
 // work executes the requests in the transaction t. It stops early at a request that would block
-// (localtxn.ErrWouldBlock), lacks memory or exceeds the size limit of t, or when the batch is
-// full. It starts over on each call, because the transaction may be retried.
+// (localtxn.ErrWouldBlock), lacks memory or exceeds a limit of t, or when the batch is full.
+// It starts over on each call, because the transaction may be retried.
 //
 // Each request is one step of t. t.Step ends a step: if the step has failed, it discards only the
 // writes of that step, and returns its error.
@@ -169,9 +170,24 @@ func (b *batch) work(t frontend.Txn) error {
 	b.call.misses = 0
 	b.call.scriptUsage = script.Usage{}
 	b.call.workBytes = 0
-	defer func() { b.call.opened = openedSet{} }()
+	b.call.isPipelined = !b.isTransaction
+	defer func() {
+		b.call.opened = openedSet{}
+		b.call.edited = nil
+	}()
+
+	var began time.Time
+	if b.isTransaction {
+		began = time.Now()
+	}
 
 	for b.done = 0; b.done < len(b.reqs); {
+		// In a cluster, the other commands on the hash tag wait for a MULTI. Only its reads would
+		// notice the deadline, and it may have all its keys already.
+		if b.isTransaction && time.Since(began) > frontend.StoreTimeout {
+			return context.DeadlineExceeded
+		}
+
 		// Earlier commands may have left changes in decoded collections, which this request needs
 		// in the store; see openedSet in opened.go. Saving them is a step of its own, so that a
 		// failure of the request does not undo it. Without such collections, prepare cannot fail.
@@ -188,7 +204,7 @@ func (b *batch) work(t frontend.Txn) error {
 		err := b.step(t, &b.reqs[b.done])
 		_, exceedsTxn := errors.AsType[*kv.BatchSizeError](err)
 		if err == localtxn.ErrWouldBlock || err == script.ErrSlow || err == memory.ErrShort ||
-			exceedsTxn {
+			err == localtxn.ErrTooSlow || exceedsTxn {
 			// The request remains unexecuted. A pipeline keeps the replies so far, but a MULTI
 			// cannot end early, and a batch that has executed nothing must report why.
 			// ErrWouldBlock is never reported: it occurs on an event loop, which leaves the
@@ -217,6 +233,9 @@ func (b *batch) work(t frontend.Txn) error {
 		}
 	}
 
+	if !b.isTransaction { // each step has saved its collections
+		return nil
+	}
 	err := b.call.opened.saveAll()
 	return cmp.Or(t.Step(), err)
 }

@@ -76,7 +76,7 @@ func (s *session) userName() string { return cmp.Or(s.caller.Name(), frontend.De
 func aclCommand(s *session, r request) error {
 	switch {
 	case !is(r.args[1], "whoami"):
-		return refuse("ERR unknown subcommand '%.128s': only ACL WHOAMI is supported; manage "+
+		return refuse("ERR unknown subcommand '%s': only ACL WHOAMI is supported; manage "+
 			"users with 'kvd user'", r.args[1])
 	case len(r.args) != 2:
 		return wrongNumber("acl|whoami")

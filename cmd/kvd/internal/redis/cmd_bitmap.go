@@ -1,10 +1,11 @@
 package redis
 
 import (
+	"encoding/binary"
 	"math/bits"
 
-	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/lsm/kv"
+	"kvd/replication/localtxn"
 )
 
 // Bitmap commands. Bit 0 is the most significant bit of the first byte.
@@ -37,23 +38,22 @@ func setBit(c *call) error {
 	}
 
 	key := c.key(c.args[1])
-	h := c.Get(key)
-	s, err := textOf(h)
+	h, s, err := c.readForEdit(key)
 	if err != nil {
 		return err
 	}
-	if !c.reserveGrowth(s, at+1) {
-		return memory.ErrShort
+
+	next, err := c.padded(key, s, at+1)
+	if err != nil {
+		return err
 	}
 
-	next := make([]byte, max(len(s), at+1))
-	copy(next, s)
 	c.replyOneOrZero(next[at]&bit != 0)
 	next[at] &^= bit
 	if isSet {
 		next[at] |= bit
 	}
-	c.Put(key, stored(next), h.Expires)
+	c.putEdited(key, localtxn.Held{Expires: h.Expires}, next) // without the memcached flags
 	return nil
 }
 
@@ -88,17 +88,27 @@ func countBits(c *call) error {
 
 	from, to = within(from, to, int64(len(s))*8/unit)
 	from, to = from*unit, to*unit // the half-open range in bits
-	n := 0
-	for i := from / 8; i*8 < to; i++ {
-		b := s[i]
-		if i == from/8 {
-			b &= 0xff >> (from % 8)
-		}
-		if left := to - i*8; left < 8 {
-			b &= 0xff << (8 - left)
-		}
-		n += bits.OnesCount8(b)
+	s = s[from/8 : (to+7)/8]
+	// Counting a word takes about as long as decoding a byte of a collection.
+	if err := c.addWork(int64(len(s) / 8)); err != nil {
+		return err
+	}
+
+	n := onesIn(s)
+	if len(s) > 0 { // omit the bits before and after the range
+		n -= bits.OnesCount8(s[0] &^ (0xff >> (from % 8)))
+		n -= bits.OnesCount8(s[len(s)-1] &^ (0xff << (-to & 7)))
 	}
 	c.Int(int64(n))
 	return nil
+}
+
+func onesIn(s []byte) (n int) {
+	for ; len(s) >= 8; s = s[8:] {
+		n += bits.OnesCount64(binary.LittleEndian.Uint64(s))
+	}
+	for _, b := range s {
+		n += bits.OnesCount8(b)
+	}
+	return n
 }

@@ -161,7 +161,7 @@ func clusterCommand(s *session, r request) error {
 			s.Text(line)
 		}
 	default:
-		return refuse("ERR unknown subcommand or wrong number of arguments for '%.128s'. "+
+		return refuse("ERR unknown subcommand or wrong number of arguments for '%s'. "+
 			"Try CLUSTER HELP.", r.args[1])
 	}
 

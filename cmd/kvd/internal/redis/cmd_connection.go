@@ -155,7 +155,7 @@ func clientCommand(s *session, r request) error {
 		"no-evict": 3, "no-touch": 3}[what]
 	switch {
 	case !isKnown:
-		return refuse("ERR unknown subcommand '%.128s'. Try CLIENT HELP.", r.args[1])
+		return refuse("ERR unknown subcommand '%s'. Try CLIENT HELP.", r.args[1])
 	case len(r.args) != want:
 		return wrongNumber("client|" + what)
 	}

@@ -2,6 +2,7 @@ package redis
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 	"strconv"
 
@@ -286,12 +287,13 @@ func scanFields(kind hashpages.Kind) func(c *call) error {
 
 		withValues := kind == hashpages.HashKind && !o.noValues
 		fields, next, err := h.Scan(o.cursor, o.count, withValues)
+		pattern := c.matcherOf(o.pattern)
 		fields = slices.DeleteFunc(fields,
-			func(f hashpages.Field) bool { return !o.matches(f.Name) })
+			func(f hashpages.Field) bool { return !pattern.matches(f.Name) })
 		c.Array(2)
 		c.Text(strconv.FormatUint(next, 10))
 		c.fieldArray(fields, withValues)
-		return err
+		return cmp.Or(err, pattern.err)
 	}
 }
 

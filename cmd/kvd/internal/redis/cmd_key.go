@@ -200,7 +200,7 @@ func nameOfType(h localtxn.Held) string {
 // memoryCommand implements MEMORY USAGE key. It reports the size of the key and its value.
 func memoryCommand(c *call) error {
 	if !is(c.args[1], "usage") {
-		return refuse("ERR unknown subcommand '%.128s': only MEMORY USAGE is supported", c.args[1])
+		return refuse("ERR unknown subcommand '%s': only MEMORY USAGE is supported", c.args[1])
 	}
 	h := c.Get(c.key(c.args[2]))
 	if h.Version == 0 {

@@ -77,6 +77,7 @@ func eval(c *call) error {
 		return replyError("ERR Can not execute a script with write flag using *_ro command.")
 	}
 
+	c.edited = nil // the script may share these strings with other keys; see edited.go
 	c.Meter.Data -= prepaidBytes(args)
 	host := newScriptHost(c, db, c.flags&writes != 0 && !s.NoWrites)
 	// A native transaction is one of a standalone node, and holds the store's lock.
@@ -241,7 +242,7 @@ func scriptCommand(s *session, r request) error {
 		}
 
 	default:
-		return refuse("ERR unknown subcommand or wrong number of arguments for '%.128s'. "+
+		return refuse("ERR unknown subcommand or wrong number of arguments for '%s'. "+
 			"Try SCRIPT HELP.", what)
 	}
 

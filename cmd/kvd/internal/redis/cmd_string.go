@@ -1,10 +1,7 @@
 package redis
 
 import (
-	"slices"
-
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/lsm/kv"
 )
 
@@ -112,18 +109,17 @@ func strlen(c *call) error {
 	return err
 }
 
-// appendText implements APPEND. Unlike SETRANGE, it adds only bytes that the request contains, so a
-// short request cannot make it allocate a large value.
 func appendText(c *call) error {
 	key := c.key(c.args[1])
-	h := c.Get(key)
-	s, err := textOf(h)
+	h, s, err := c.readForEdit(key)
 	if err != nil {
 		return err
 	}
-	s = slices.Concat(s, c.args[2])
-	c.Put(key, changed(h, s), h.Expires) // changed keeps the memcached flags of the old value
-	c.Int(int64(len(s)))
+
+	// Unlike the padding of SETRANGE, the new bytes were reserved with the request.
+	next := append(c.editable(key, s, len(c.args[2])), c.args[2]...)
+	c.putEdited(key, h, next)
+	c.Int(int64(len(next)))
 	return nil
 }
 
@@ -178,8 +174,7 @@ func setRange(c *call) error {
 
 	key := c.key(c.args[1])
 	part := c.args[3]
-	h := c.Get(key)
-	s, err := textOf(h)
+	h, s, err := c.readForEdit(key)
 	if err != nil {
 		return err
 	}
@@ -191,21 +186,16 @@ func setRange(c *call) error {
 	if at > kv.MaxValueBytes || at+int64(len(part)) > kv.MaxValueBytes {
 		return replyError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
 	}
-	if !c.reserveGrowth(s, int(at)+len(part)) {
-		return memory.ErrShort
+
+	next, err := c.padded(key, s, int(at)+len(part))
+	if err != nil {
+		return err
 	}
 
-	next := make([]byte, max(len(s), int(at)+len(part)))
-	copy(next, s)
 	copy(next[at:], part)
-	c.Put(key, changed(h, next), h.Expires)
+	c.putEdited(key, h, next)
 	c.Int(int64(len(next)))
 	return nil
-}
-
-// reserveGrowth reserves memory for extending a value that has been read to size bytes.
-func (c *call) reserveGrowth(s []byte, size int) bool {
-	return c.Reserve(memory.WriteCopies * max(size-len(s), 0))
 }
 
 func mget(c *call) error {

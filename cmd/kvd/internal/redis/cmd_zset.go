@@ -394,7 +394,13 @@ func zscan(c *call) error {
 		return err
 	}
 
-	found = slices.DeleteFunc(found, func(m collection.Member) bool { return !o.matches(m.Name) })
+	pattern := c.matcherOf(o.pattern)
+	found = slices.DeleteFunc(found,
+		func(m collection.Member) bool { return !pattern.matches(m.Name) })
+	if pattern.err != nil {
+		return pattern.err
+	}
+
 	c.Array(2)
 	c.Text(strconv.FormatUint(next, 10))
 	c.Array(2 * len(found))

@@ -28,6 +28,9 @@ type call struct {
 	scriptUsage    script.Usage // of the batch's scripts
 	scriptMayBlock bool         // see script.Invocation.MayBlock
 
+	edited      map[string][]byte // by key, the strings that may change in place; see edited.go
+	isPipelined bool              // the command is not part of a MULTI or a script
+
 	// A command may access only the keys whose rights have been checked; see call.key.
 	authorized *request // the request as it was checked
 	nextKey    int      // the offset from the first key at which isAuthorized begins to search
@@ -245,16 +248,15 @@ func unknown(name string, args [][]byte) error {
 	case "fcall", "fcall_ro":
 		return errNoFunctions
 	}
-	const maximum = 128
 	var b strings.Builder
 	for _, a := range args[1:] {
-		if b.Len() >= maximum {
+		if b.Len() >= maxQuotedBytes {
 			break
 		}
-		b.WriteString("'" + string(a[:min(len(a), maximum-b.Len())]) + "' ")
+		b.WriteString("'" + string(a[:min(len(a), maxQuotedBytes-b.Len())]) + "' ")
 	}
 	return refuse("ERR unknown command '%s', with args beginning with: %s",
-		args[0][:min(len(args[0]), maximum)], b.String())
+		args[0], b.String())
 }
 
 // is reports whether arg equals word, ignoring case.

@@ -21,7 +21,18 @@ type replyError string
 
 func (e replyError) Error() string { return string(e) }
 
-func refuse(format string, args ...any) error { return replyError(fmt.Sprintf(format, args...)) }
+// maxQuotedBytes is the most that an error repeats of one argument, as in Redis.
+const maxQuotedBytes = 128
+
+// refuse formats an error reply. The client's input is passed as a []byte, and is shortened here.
+func refuse(format string, args ...any) error {
+	for i, arg := range args {
+		if input, ok := arg.([]byte); ok {
+			args[i] = input[:min(len(input), maxQuotedBytes)]
+		}
+	}
+	return replyError(fmt.Sprintf(format, args...))
+}
 
 const (
 	errType        replyError = "WRONGTYPE Operation against a key holding the wrong kind of value"

@@ -7,6 +7,9 @@ import "kvd/replication/localtxn"
 // counters once for each batch.
 
 func (c *call) Get(key []byte) localtxn.Held {
+	if len(c.edited) > 0 && c.flags&writes != 0 && !ignoresElements[c.name] {
+		delete(c.edited, string(key)) // see edited.go
+	}
 	h := c.Metered.Get(key)
 	c.countLookup(h.Version > 0)
 	return h

@@ -8,6 +8,7 @@
 //	cmd_*.go                   the commands by group; for example, SET is in cmd_set.go
 //	collections.go score.go    what the commands on lists, sets and sorted sets share
 //	opened.go                  lists and sorted sets that stay decoded between commands
+//	edited.go                  strings that successive commands change in place
 //	value.go errors.go         stored strings and numbers; error replies
 //	scripthost.go              the commands that a Lua script calls
 //	scriptkeys.go              KEYS and SCAN in a script

@@ -709,9 +709,13 @@ func TestLargeValuesInAPipeline(t *testing.T) {
 	testform.Slow(t)
 	c := dial(t, serve(t, Options{}))
 	const times = 10
+	var copies strings.Builder
+	for i := range times {
+		fmt.Fprintf(&copies, "EXPIRE k 100\r\nCOPY k k%d\r\n", i)
+	}
 	c.Send("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$8000000\r\n" + strings.Repeat("v", 8_000_000) + "\r\n" +
 		strings.Repeat("EXPIRE k 100\r\nPERSIST k\r\n", times) + "MULTI\r\n" +
-		strings.Repeat("EXPIRE k 100\r\nPERSIST k\r\n", times) + "EXEC\r\n")
+		copies.String() + "EXEC\r\n")
 	got := []string{c.reply()}
 	for range 2 * times {
 		got = append(got, c.reply())

@@ -83,6 +83,7 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 		return nil, denial(err, errNoListPermission)
 	}
 
+	pattern := h.inner.matcherOf(o.pattern)
 	examined := 0
 	h.txn.Keys(prefix, func(key []byte) bool {
 		examined++
@@ -91,15 +92,15 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 			return false
 		}
 		key = h.db.ClientKey(key[len(h.outer.prefix):])
-		if o.matches(key) {
+		if pattern.matches(key) {
 			// The overhead counts twice: for this list, and for the one that scanStep builds.
 			err = h.inner.reserveFor(1, len(key)+2*keyOverhead)
 			keys = append(keys, bytes.Clone(key))
 		}
-		return err == nil
+		return err == nil && pattern.err == nil
 	})
 
-	if err != nil {
+	if err = cmp.Or(err, pattern.err); err != nil {
 		return nil, err
 	}
 	return keys, nil

@@ -228,7 +228,9 @@ func (s *session) executeOne(r *request) {
 		err = s.queue(*r)
 		s.multi.noteSelect(r)
 	default:
-		err = r.do(s, *r)
+		if err = r.checkPatterns(); err == nil {
+			err = r.do(s, *r)
+		}
 		s.audit(r, err)
 	}
 

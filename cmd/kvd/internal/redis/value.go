@@ -59,12 +59,24 @@ func parseFloat(b []byte) (*big.Float, error) {
 		return nil, errNoFloat
 	}
 	// Reject numbers outside the range of a float64, which would also be slow to format.
-	if _, err := strconv.ParseFloat(string(b), 64); err != nil {
+	rounded, err := strconv.ParseFloat(string(b), 64)
+	if err != nil {
 		return nil, errNoFloat
 	}
 	f, _, err := big.ParseFloat(string(b), 10, floatBits, big.ToNearestEven)
 	if err != nil { // not a number
 		return nil, errNoFloat
+	}
+
+	// A sum takes memory in proportion to the difference of the exponents, and its text quadratic
+	// time. A number that is too small for a float64 changes no printed digit, so it counts as 0.
+	// Redis refuses one that is too small for its own type.
+	const minExponent = -16444
+	if f.MantExp(nil) < minExponent {
+		return nil, errNoFloat
+	}
+	if rounded == 0 {
+		f.SetInt64(0)
 	}
 	return f, nil
 }
