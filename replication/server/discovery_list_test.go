@@ -181,7 +181,7 @@ func TestDiskThatIsLostDuringTheBootstrapDoesNotCount(t *testing.T) {
 	}
 }
 
-// An initial member never stored that it had nothing to catch up on, and took its disk for a new one at its first restart.
+// An initial member never stored that it had nothing to catch up on, and took its disk for a new one after a restart.
 func TestInitialMemberRestartsBesideADeadOne(t *testing.T) {
 	p := newListedSet(t)
 	pods := p.bootstrap()

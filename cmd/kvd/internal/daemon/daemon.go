@@ -164,15 +164,15 @@ func (d *nodeDaemon) checkPorts(ctx context.Context, addr string) error {
 }
 
 // attach binds the ports that depend on the node's address, and points the admin port at the node.
-// It runs when the node has been opened, and again after a conversion to a cluster or the renewal of
-// a reverted disk.
+// It runs when the node has been opened, and again after a conversion to a cluster or the renewal
+// of a reverted disk.
 func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	s := d.s
 	previous := d.monitor.node.Load()
 	n := &servedNode{daemon: d, addr: c.Addr, node: c.Node, pin: c.Pin, cluster: c.Cluster,
 		identity: c.Identity, peerMetrics: c.PeerMetrics, openedIn: c.OpenedIn,
-		guard: c.Guard, requests: c.Requests, isConverted: previous != nil && previous.cluster == nil,
-		memtableLimit: d.resources.memory.Memtable}
+		guard: c.Guard, requests: c.Requests, memtableLimit: d.resources.memory.Memtable,
+		isConverted: previous != nil && previous.cluster == nil}
 	n.setPhase(status.Starting)
 	d.resources.connections.BorrowAbove(connectionShare(d.resources.memory), c.Requests)
 	n.backups = nodebackup.NewManager(c, &s.backupAllow, d.log)
