@@ -154,6 +154,7 @@ func (c *Cluster) connect(db *lsm.DB) {
 	o := &c.options
 	scheduler := c.newScheduler()
 	c.node = node.NewInMember(db, o.Node, node.Member{Ring: c.Ring, Health: c.health,
+		Level:  func() uint64 { return c.core.Env.PublishedTopology().Level },
 		Caches: c.core.Caches, ExpiryTime: c.expiryTime, Users: memberUsers{c}, Leaders: leaders{c},
 		Background: scheduler})
 	replica.SetRecency(c.replica, c.node.Recency())

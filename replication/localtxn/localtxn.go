@@ -23,6 +23,7 @@ import (
 type Txn interface {
 	Now() int64
 	Caches() ring.CacheBuckets
+	HasNewFeatures() bool
 	Bytes() int
 	SetReadMemory(m ReadMemory)
 

@@ -22,6 +22,7 @@ type Member struct {
 	Ring   func() wire.Ring
 	Health func() stats.NodeHealth
 	Caches func() ring.CacheBuckets
+	Level  func() uint64 // the feature level; it must not wait for a lock
 	// ExpiryTime converts a reading of the local clock to the time by which values expire, in Unix
 	// milliseconds.
 	ExpiryTime func(now time.Time) int64
@@ -52,6 +53,14 @@ func NewInMember(db *lsm.DB, o Options, m Member) *Node {
 	n.caches = m.Caches
 	n.background = m.Background
 	return n
+}
+
+// HasNewFeatures is ring.HasNewFeatures for the feature level of the node or its cluster.
+func (n *Node) HasNewFeatures() bool {
+	if n.member != nil {
+		return ring.HasNewFeatures(n.member.Level())
+	}
+	return ring.HasNewFeatures(n.store.Level())
 }
 
 // DB returns the database of the node.

@@ -21,7 +21,7 @@ type CollectionID [16]byte
 // census, because the front end reads the root itself before it deletes any page.
 func CollectionOf(value []byte) (id CollectionID) {
 	const typeOffset, idOffset = 5, 17
-	const head, rootMark = "\x00kvd\x00", "\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"
+	const head, rootMark = "\x00kvd\x00", "\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"
 	if len(value) >= idOffset+len(id) && bytes.HasPrefix(value, []byte(head)) &&
 		bytes.HasPrefix(value[typeOffset+1:], []byte(rootMark)) {
 		copy(id[:], value[idOffset:])

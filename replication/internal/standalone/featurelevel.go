@@ -33,3 +33,6 @@ func RaiseLevel(db *lsm.DB) (hasRisen bool, err error) {
 	err = db.Hooks().SetApplicationID(id | newFeaturesBit)
 	return err == nil, err
 }
+
+// HasNewFeatures reports whether the transaction may write formats that version 1.2 lacks.
+func (t *Txn) HasNewFeatures() bool { return ring.HasNewFeatures(t.s.level) }

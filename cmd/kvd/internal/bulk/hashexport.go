@@ -128,7 +128,7 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 
 	// The order of the pages differs between copies of a hash, but their checksums must agree.
 	kind := hashpages.KindOf(held.Value)
-	if kind != hashpages.SortedKind {
+	if kind == hashpages.HashKind || kind == hashpages.SetKind {
 		slices.SortFunc(fields, func(a, b hashpages.Field) int {
 			return bytes.Compare(a.Name, b.Name)
 		})

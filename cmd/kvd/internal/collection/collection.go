@@ -1,6 +1,6 @@
 // Package collection encodes Redis lists and sorted sets as single values, which every write
 // replaces. That suits the short collections of locks and rate limiters. Package hashpages stores
-// large sorted sets.
+// large ones.
 //
 // The formats are:
 //
@@ -21,16 +21,13 @@ import (
 	"kvd/replication/fields"
 )
 
-// MaxBytes limits an encoded collection. Two such values fit into one transaction of a cluster.
+// MaxBytes is the size above which a collection needs pages. Two such values fit into one
+// transaction of a cluster.
 const MaxBytes = 1 << 20
 
-// Errors of encoding and decoding.
-var (
-	ErrCorrupt = errors.New("the list or sorted set stored at this key cannot be decoded: " +
-		"restore the key from a backup, or delete it")
-	ErrTooLarge = errors.New("a list can hold at most 1 MiB: remove elements, or divide them " +
-		"among several keys")
-)
+// ErrCorrupt is the error of decoding.
+var ErrCorrupt = errors.New("the list or sorted set stored at this key cannot be decoded: " +
+	"restore the key from a backup, or delete it")
 
 // Len returns the number of elements in content, which is what follows the header of a value. The
 // number never exceeds the length of content.
@@ -91,20 +88,19 @@ func DecodeList(content []byte) ([][]byte, error) {
 	return list, nil
 }
 
+// ListBytes returns the size of the stored value of a list.
+func ListBytes(list [][]byte) int { return ValueBytes(len(list), ElementBytes(list)) }
+
 // EncodeList returns the stored value of a list, or nil if it is empty.
-func EncodeList(list [][]byte) ([]byte, error) {
+func EncodeList(list [][]byte) []byte {
 	if len(list) == 0 {
-		return nil, nil
+		return nil
 	}
-	size := ValueBytes(len(list), ElementBytes(list))
-	if size > MaxBytes {
-		return nil, ErrTooLarge
-	}
-	b := begin(frontend.ListType, len(list), size)
+	b := begin(frontend.ListType, len(list), ListBytes(list))
 	for _, element := range list {
 		b = fields.AppendField(b, element)
 	}
-	return b, nil
+	return b
 }
 
 // Pick returns n random elements. If they must be distinct, n must not exceed len(from).

@@ -19,12 +19,11 @@ func contentOf(value []byte) []byte {
 }
 
 func TestStoredFormatsAreStable(t *testing.T) {
-	if got, err := EncodeList([][]byte{[]byte("ab"), nil}); err != nil || string(got) != storedList {
-		t.Errorf("the list is %q, %v", got, err)
+	if got := EncodeList([][]byte{[]byte("ab"), nil}); string(got) != storedList {
+		t.Errorf("the list is %q", got)
 	}
-	got, err := EncodeSortedSet([]Member{{2.5, []byte("a")}, {-1, []byte("b")}})
-	if err != nil || string(got) != storedSet {
-		t.Errorf("the sorted set is %q, %v", got, err)
+	if got := EncodeSortedSet([]Member{{2.5, []byte("a")}, {-1, []byte("b")}}); string(got) != storedSet {
+		t.Errorf("the sorted set is %q", got)
 	}
 }
 
@@ -43,19 +42,6 @@ func TestEveryTruncationIsDetected(t *testing.T) {
 	}
 }
 
-func TestLimitAdmitsTwentyThousandUUIDs(t *testing.T) {
-	var members []Member
-	for i := range 25_000 {
-		members = append(members, Member{float64(i), fmt.Appendf(nil, "%036d", i)})
-	}
-	if _, err := EncodeSortedSet(members[:20_000]); err != nil {
-		t.Error(err)
-	}
-	if _, err := EncodeSortedSet(members); err != ErrTooLarge {
-		t.Errorf("beyond the limit: %v", err)
-	}
-}
-
 // FuzzDecode checks that whatever is decoded keeps its elements when it is encoded again.
 func FuzzDecode(f *testing.F) {
 	f.Add(contentOf([]byte(storedList)))
@@ -67,13 +53,13 @@ func FuzzDecode(f *testing.F) {
 }
 
 func checkRoundTrip[T any](t *testing.T, content []byte, decode func([]byte) ([]T, error),
-	encode func([]T) ([]byte, error)) {
+	encode func([]T) []byte) {
 	elements, err := decode(content)
 	if err != nil || len(content) > MaxBytes/2 {
 		return
 	}
 	want := strings.ReplaceAll(fmt.Sprint(elements), "{-0 ", "{0 ")
-	value, _ := encode(elements)
+	value := encode(elements)
 	again, err := decode(contentOf(value))
 	if n, _ := Len(content); err != nil || fmt.Sprint(again) != want || n != len(again) {
 		t.Errorf("%s becomes %v, %v", want, again, err)

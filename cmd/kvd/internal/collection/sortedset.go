@@ -106,15 +106,12 @@ func SortedSetBytes(members []Member) int {
 
 // EncodeSortedSet sorts members, which have distinct names, and returns their stored value. That is
 // nil if there are none.
-func EncodeSortedSet(members []Member) ([]byte, error) {
+func EncodeSortedSet(members []Member) []byte {
 	if len(members) == 0 {
-		return nil, nil
-	}
-	if SortedSetBytes(members) > MaxBytes {
-		return nil, ErrTooLarge
+		return nil
 	}
 	Sort(members)
-	return EncodeInOrder(members), nil
+	return EncodeInOrder(members)
 }
 
 // EncodeInOrder returns the stored value of members that are sorted, whatever its size.

@@ -76,6 +76,7 @@ func (t *eachKey) init(ctx context.Context, x *Executor, needs frontend.TxnOptio
 		isOneKey: needs.Atomicity == frontend.AtomicityRequired, refusesRewrite: x.isDefaultBucket}
 	t.source = t
 	t.store = x.store
+	t.node = x.localNode()
 }
 
 // connect allows reads, and starts the timeout. The caller must call close.

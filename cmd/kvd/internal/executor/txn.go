@@ -10,6 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
 	"kvd/replication/localtxn"
+	"kvd/replication/node"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -41,6 +42,7 @@ const uncommitted = math.MaxUint64
 type txn struct {
 	source  source
 	store   frontend.Store
+	node    *node.Node // on which the transaction runs; nil in some tests
 	keys    map[string]*entry
 	writes  []*entry // in the order first written
 	checked []*entry // the keys on whose state the result depends
@@ -60,7 +62,7 @@ type txn struct {
 	// guard was read later than this.
 	guardsAt int
 
-	pages sortedPages // whether to store sorted sets in pages; see sortedpages.go
+	pages optionalPages // whether to store lists and sorted sets in pages; see optionalpages.go
 
 	readErr error        // the first failed read; it fails the whole command
 	stepErr error        // fails only the current step
@@ -192,6 +194,8 @@ func (t *txn) rollBack(level int) {
 func (t *txn) hasCommandWritten() bool { return len(t.marks[commandStart].undo) > 0 }
 
 func (t *txn) Caches() ring.CacheBuckets { return t.caches }
+
+func (t *txn) HasNewFeatures() bool { return t.node != nil && t.node.HasNewFeatures() }
 
 func (t *txn) Fail(err error) { t.stepErr = cmp.Or(t.stepErr, err) }
 
@@ -447,8 +451,10 @@ func (t *txn) size() (size int) {
 }
 
 // fits reports whether a cluster can commit the transaction atomically.
-func (t *txn) fits() bool {
-	return max(len(t.checked), len(t.writes)) <= wire.MaxTxnKeys && t.size() <= wire.MaxTxnBytes
+func (t *txn) fits() bool { return fitsCommit(len(t.checked), len(t.writes), t.size()) }
+
+func fitsCommit(checks, writes, size int) bool {
+	return max(checks, writes) <= wire.MaxTxnKeys && size <= wire.MaxTxnBytes
 }
 
 // condition returns the condition that the key is still as it was read.

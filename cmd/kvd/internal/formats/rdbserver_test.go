@@ -202,8 +202,8 @@ func (d *storedData) setCollections(key, setEncoding, sortedEncoding string, nam
 			d.want[string(key)] = string(value)
 			return nil
 		})
-		storedList, _ := collection.EncodeList(list)
-		storedMembers, _ := collection.EncodeSortedSet(members)
+		storedList := collection.EncodeList(list)
+		storedMembers := collection.EncodeSortedSet(members)
 		d.want[prefix+" list"], d.want[prefix+" zset"] = string(storedList), string(storedMembers)
 	}
 }

@@ -70,9 +70,13 @@ func FieldsOf(value []byte) (fields []Field, ok bool) {
 	if !ok {
 		return nil, false
 	}
-	if KindOf(value) == SortedKind {
+	switch KindOf(value) {
+	case SortedKind:
 		members, err := collection.DecodeSortedSet(content)
 		return ScoreFields(members), err == nil
+	case ListKind:
+		elements, err := collection.DecodeList(content)
+		return ElementFields(elements), err == nil
 	}
 	fields, err := decodeSingle(content)
 	return fields, err == nil
@@ -114,17 +118,27 @@ func (f *fetcher) scan(key []byte, held localtxn.Held, cursor uint64, count int)
 // bulkCount is the number of fields for which a step of Read or Check asks.
 const bulkCount = 10_000
 
+// maxReadAttempts limits how often Read repeats a step that a concurrent write has made fail.
+const maxReadAttempts = 50
+
 // Read reads a large hash in several steps, while clients may write it. Every field that exists
 // throughout the call occurs in the result exactly once, with a value that it had during the call.
-// The result held is the last state of the key. If that is no longer a root, there are no fields.
+// The elements of a list are those of one moment. The result held is the last state of the key. If
+// that is no longer a root, there are no fields.
 func Read(fetch Fetch, key []byte) (fields []Field, held localtxn.Held, err error) {
-	const maxAttempts = 50 // of one step, whose pages may be split or whose blobs may be replaced
 	f := fetcher{fetch: fetch}
 	var current root
 	for cursor, attempt := uint64(0), 0; ; {
 		held = f.Peek(key)[0]
 		if f.err != nil || !IsRoot(held.Value) {
 			return nil, held, f.err
+		}
+
+		if KindOf(held.Value) == ListKind {
+			elements, err := readList(&f, key, &held)
+			if err != nil || !IsRoot(held.Value) || KindOf(held.Value) == ListKind {
+				return elements, held, err
+			}
 		}
 
 		r, err := decodeRoot(held.Value)
@@ -142,7 +156,7 @@ func Read(fetch Fetch, key []byte) (fields []Field, held localtxn.Held, err erro
 		// and asks for half as many fields.
 		found, next, err := f.scan(key, held, cursor, bulkCount>>attempt)
 		attempt++
-		if errors.Is(err, ErrCorrupt) && attempt < maxAttempts {
+		if errors.Is(err, ErrCorrupt) && attempt < maxReadAttempts {
 			continue
 		}
 
@@ -213,6 +227,9 @@ func NewClaim(prefix string, record []byte, now time.Time) (*Claim, error) {
 	return c, nil
 }
 
+// IsList reports whether the claim is for a list, whose pages need ring.HasNewFeatures.
+func (c *Claim) IsList() bool { return c.kind == ListKind }
+
 // PartKey returns the key for the page or blob with a suffix that ParsePart has returned.
 func (c *Claim) PartKey(suffix []byte) []byte { return slices.Concat(c.OwnerKey, suffix) }
 
@@ -243,6 +260,11 @@ func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 	}
 
 	f := fetcher{fetch: fetch}
+	if r.kind == ListKind {
+		err := checkList(&f, c.Key, r)
+		return cmp.Or(f.err, err)
+	}
+
 	held := localtxn.Held{Value: rootValue, Version: 1}
 	// Verify the tree of a sorted set.
 	for from := 0; r.kind == SortedKind && from < int(r.fields); from += bulkCount {

@@ -1,5 +1,5 @@
-// Package hashpages stores Redis hashes, sets and sorted sets. A set is a hash of another [Kind],
-// whose values are empty, so everything here that concerns hashes also applies to sets.
+// Package hashpages stores Redis hashes, sets, sorted sets and lists. A set is a hash of another
+// [Kind], whose values are empty, so everything here that concerns hashes also applies to sets.
 //
 // A small hash is a single value. A large hash is divided into pages, so that the cost of reading
 // or writing a field does not depend on the number of fields. A large hash consists of these keys:
@@ -34,6 +34,8 @@
 // a hash needs no knowledge of the tree.
 // A small sorted set has the format of package collection.
 //
+// A large [List] has such a tree, but no pages. Its root holds the first and the last elements.
+//
 // The files are:
 //
 //	format.go   the stored formats
@@ -41,6 +43,7 @@
 //	table.go    the pages of one hash in one transaction: lookups, splits and merges
 //	scan.go     iteration and random sampling
 //	bulk.go     whole hashes outside transactions, for export and import
+//	staging.go  pages that are written before their commit, for a batch that exceeds it
 //	sweeper.go  removal of the parts of deleted hashes
 //
 // Sorted sets add these:
@@ -50,4 +53,13 @@
 //	members.go       changes of both the pages and the tree
 //	tree.go          the tree: searches, splits and merges
 //	tombstones.go    removal of a range of scores without rewriting its pages
+//
+// Lists add these:
+//
+//	listformat.go  the stored formats
+//	list.go        the operations on a list of either format
+//	deque.go       its elements in memory
+//	listtree.go    its elements in the tree
+//	listsave.go    the choice of the format, and the elements in the root
+//	listread.go    one state of a list that clients are writing, for an export
 package hashpages

@@ -22,7 +22,8 @@ import (
 type Field struct{ Name, Value []byte }
 
 // Kind distinguishes the types. A set is stored as a hash whose values are empty, and a large
-// sorted set as one whose values are scores.
+// sorted set as one whose values are scores. The elements of a list are the names of its fields,
+// which have an order and may repeat.
 type Kind uint8
 
 // The kinds. The values are part of the format of an owner record.
@@ -30,10 +31,12 @@ const (
 	HashKind Kind = iota
 	SetKind
 	SortedKind
+	ListKind
 )
 
 var headers = [...][]byte{HashKind: frontend.HeadOf(frontend.HashType),
-	SetKind: frontend.HeadOf(frontend.SetType), SortedKind: frontend.HeadOf(frontend.SortedSetType)}
+	SetKind: frontend.HeadOf(frontend.SetType), SortedKind: frontend.HeadOf(frontend.SortedSetType),
+	ListKind: frontend.HeadOf(frontend.ListType)}
 
 const headerBytes = 6
 
@@ -65,9 +68,9 @@ func singleBytes(fields []Field) (size int64) {
 	return size
 }
 
-// sortedBytes returns the size of a sorted set as a single value. fieldBytes is the result of
-// singleBytes, which counts a length of one byte for each score. The single value omits those
-// bytes.
+// sortedBytes returns the size of a sorted set or a list as a single value. fieldBytes is the
+// result of singleBytes, which counts a length of one byte for each score or empty value. The
+// single value omits those bytes.
 func sortedBytes(members, fieldBytes int64) int64 {
 	return headerBytes + uvarintBytes(uint64(members)) + fieldBytes - members
 }
@@ -76,12 +79,13 @@ func sortedBytes(members, fieldBytes int64) int64 {
 //
 //	header of the kind | ( length uvarint | name | length uvarint | value )*
 //
-// A sorted set has the format of package collection instead.
+// A sorted set and a list have the formats of package collection instead.
 func encodeSingle(kind Kind, fields []Field) []byte {
-	if kind == SortedKind {
-		members := membersOf(fields)
-		collection.Sort(members)
-		return collection.EncodeInOrder(members)
+	switch kind {
+	case SortedKind:
+		return collection.EncodeSortedSet(membersOf(fields))
+	case ListKind:
+		return collection.EncodeList(ElementsOf(fields))
 	}
 	b := append(make([]byte, 0, headerBytes+singleBytes(fields)), headers[kind]...)
 	for _, f := range fields {
@@ -129,9 +133,10 @@ func newID() (id ID) {
 
 // root is the value of the user's key. All numbers are big-endian:
 //
-//	header of the kind | ff × 10 | format 01 | ID | seed |
+//	header of the kind | ff × 10 | format 01, or 02 with hasMarkers | ID | seed |
 //	pages u32 | fields u64 | pageBytes u64 | totalBytes u64 | lastBlob u64 |
-//	range tombstones, only in a sorted set; see tombstones.go
+//	range tombstones, only in a sorted set; see tombstones.go |
+//	ends, only in a list; see listformat.go
 //
 // The ten bytes ff are not a valid length in a single value. A version of kvd that has no pages
 // therefore recognizes the type, but refuses to read or change the fields. The eviction of cache
@@ -146,25 +151,32 @@ type root struct {
 	totalBytes int64      // of the fields if they were stored as a single value
 	lastBlob   int64      // the number of the latest blob
 	removed    tombstones // only in a sorted set
+	ends       []byte     // only in a list: its encoded listEnds
+	hasMarkers bool       // a staging is unfinished, or was interrupted; see staging.go
 }
 
 const (
-	formatVersion = 1
-	rootBodyBytes = 1 + 16 + 16 + 4 + 4*8
+	formatVersion  = 1
+	markersVersion = 2
+	rootBodyBytes  = 1 + 16 + 16 + 4 + 4*8
 )
 
 var rootMark = bytes.Repeat([]byte{0xff}, binary.MaxVarintLen64)
 
-// IsRoot reports whether a stored value is the root of a large hash, set or sorted set.
+// IsRoot reports whether a stored value is the root of a large collection.
 func IsRoot(value []byte) bool {
 	content, ok := cutHeader(value)
 	return ok && bytes.HasPrefix(content, rootMark)
 }
 
 func (r *root) encode() []byte {
-	b := make([]byte, 0, headerBytes+len(rootMark)+rootBodyBytes)
+	b := make([]byte, 0, headerBytes+len(rootMark)+rootBodyBytes+len(r.ends))
 	b = append(append(b, headers[r.kind]...), rootMark...)
-	b = append(append(append(b, formatVersion), r.id[:]...), r.seed[:]...)
+	version := byte(formatVersion)
+	if r.hasMarkers {
+		version = markersVersion
+	}
+	b = append(append(append(b, version), r.id[:]...), r.seed[:]...)
 	b = binary.BigEndian.AppendUint32(b, r.pages)
 	for _, n := range [...]int64{r.fields, r.pageBytes, r.totalBytes, r.lastBlob} {
 		b = binary.BigEndian.AppendUint64(b, uint64(n))
@@ -172,7 +184,7 @@ func (r *root) encode() []byte {
 	if r.kind == SortedKind {
 		b = r.removed.appendTo(b)
 	}
-	return b
+	return append(b, r.ends...)
 }
 
 func decodeRoot(value []byte) (r root, err error) {
@@ -182,14 +194,22 @@ func decodeRoot(value []byte) (r root, err error) {
 
 	b := value[headerBytes+len(rootMark):]
 	r.kind = KindOf(value)
-	if r.kind == SortedKind && len(b) >= rootBodyBytes {
-		r.removed, err = decodeTombstones(b[rootBodyBytes:])
-		b = b[:rootBodyBytes]
-	}
-	if err != nil || len(b) != rootBodyBytes || b[0] != formatVersion {
+	if len(b) < rootBodyBytes || (b[0] != formatVersion && b[0] != markersVersion) {
 		return root{}, ErrCorrupt
 	}
+	switch rest := b[rootBodyBytes:]; {
+	case r.kind == SortedKind:
+		r.removed, err = decodeTombstones(rest)
+	case r.kind == ListKind:
+		r.ends = rest
+	case len(rest) > 0:
+		err = ErrCorrupt
+	}
+	if err != nil {
+		return root{}, err
+	}
 
+	r.hasMarkers = b[0] == markersVersion
 	r.id = ID(b[1:])
 	r.seed = [16]byte(b[17:])
 	r.pages = binary.BigEndian.Uint32(b[33:])
@@ -198,6 +218,14 @@ func decodeRoot(value []byte) (r root, err error) {
 		if *n < 0 || *n > math.MaxInt64/4 {
 			return root{}, ErrCorrupt
 		}
+	}
+
+	if r.kind == ListKind {
+		hasValidElements := r.fields != 0 && r.fields <= min(r.totalBytes, maxListLen)
+		if !hasValidElements || r.pages != 0 || r.pageBytes != 0 {
+			return root{}, ErrCorrupt
+		}
+		return r, nil
 	}
 
 	// Every write leaves the number of pages in this range. Checking it bounds the number of splits
@@ -225,7 +253,8 @@ func (r *root) digestOf(data []byte) digest {
 
 // owner is the owner record of a large hash:
 //
-//	01 for a hash, 02 for a set, 03 for a sorted set | keepUntil u64 big-endian | key of the root
+//	01 for a hash, 02 for a set, 03 for a sorted set, 04 for a list |
+//	keepUntil u64 big-endian | key of the root
 //
 // A version of kvd that lacks a kind does not recognize its roots. It cannot decode their owner
 // records either, so its sweeper leaves their parts alone.
@@ -407,6 +436,15 @@ func ownerKey(rootKey []byte, id ID) []byte {
 func partKey(ownerKey []byte, letter byte, number int64) []byte {
 	key := append(append(make([]byte, 0, len(ownerKey)+12), ownerKey...), letter)
 	return strconv.AppendInt(key, number, 10)
+}
+
+// blobKeys returns the keys of blobs, with room for one more key.
+func (t *table) blobKeys(numbers []int64) [][]byte {
+	keys := make([][]byte, len(numbers), len(numbers)+1)
+	for i, number := range numbers {
+		keys[i] = partKey(t.ownerKey, blobLetter, number)
+	}
+	return keys
 }
 
 // ParsePart decodes the key of a part. The suffix follows the key of the owner record, and is empty

@@ -3,6 +3,7 @@ package hashpages
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"slices"
 
 	"kvd/cmd/kvd/internal/collection"
@@ -21,7 +22,7 @@ import (
 // Errors of the operations on a hash. After each of them, nothing has been written.
 var (
 	ErrType    = errors.New("the value has another type")
-	ErrCorrupt = errors.New("the hash or set stored at this key cannot be decoded, or a part of " +
+	ErrCorrupt = errors.New("the collection stored at this key cannot be decoded, or a part of " +
 		"it is missing: restore the key from a backup, or delete it")
 	ErrTooLarge = errors.New("the hash or set is too large for this command: read it with HSCAN " +
 		"or SSCAN, and write it with HSET or SADD")
@@ -29,6 +30,13 @@ var (
 		"ZSCAN or in smaller ranges, and write it with ZADD")
 	ErrNoPages = errors.New("a large hash or set requires a linearizable bucket, and in a " +
 		"cluster the current version of kvd on all members")
+
+	ErrListTooLarge = fmt.Errorf("one command can read or search at most %d MiB of a list: use "+
+		"smaller ranges", maxAllBytes>>20)
+	ErrListTooLong = fmt.Errorf("a list can hold at most %d elements", maxListLen)
+	ErrNoListPages = errors.New("a list above 1 MiB requires a linearizable bucket and feature " +
+		"level 11, and in a cluster can be copied only within its hash tag: remove elements, or " +
+		"see kvd health")
 )
 
 // Reader reads the parts of a hash; see frontend.Txn. Peek has no error result. A read that fails
@@ -62,12 +70,12 @@ const (
 	minPagedBytes     = 4 << 10
 )
 
-// IsLarge reports whether Create and Pairs divide fields into pages. They divide a sorted set only
-// if it does not fit in a single value, because its pages take twice the space in a commit. A
-// smaller one gets pages when a command writes it; see frontend.PrefersSortedPages.
+// IsLarge reports whether Create and Pairs divide fields into pages. They divide a sorted set or a
+// list only if it does not fit in a single value, because pages take more space in a commit. A
+// smaller one gets pages when a command writes it; see frontend.PrefersPages.
 func IsLarge(kind Kind, fields []Field) bool {
 	size := singleBytes(fields)
-	if kind == SortedKind {
+	if kind == SortedKind || kind == ListKind {
 		return sortedBytes(int64(len(fields)), size) > collection.MaxBytes
 	}
 	return size > maxFewFieldsBytes || (size > maxSingleBytes && len(fields) > fewFields)
@@ -288,10 +296,7 @@ func Create(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry fronte
 
 // createPages writes a new large hash: its root, its owner record and its pages.
 func createPages(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry frontend.Expiry) {
-	built := buildTable(kind, key, newID(), newID(), fields) // its ID, and its seed for hashing
-	expiry.Put(t, key, built.root.encode())
-	t.Put(built.ownerKey, built.ownerRecord(key), 0)
-	built.flushTo(t)
+	buildTable(kind, key, newID(), newID(), fields).create(t, expiry) // an ID, and a seed
 }
 
 // maxTxnWrites is the number of writes that every release accepts in one transaction.
@@ -337,6 +342,10 @@ func Copy(t frontend.Txn, from, to []byte, held localtxn.Held) error {
 		return nil
 	}
 
+	if KindOf(held.Value) == ListKind {
+		return copyList(t, from, to, held)
+	}
+
 	h, err := Open(t, KindOf(held.Value), from)
 	if err != nil {
 		return err
@@ -353,6 +362,19 @@ func Copy(t frontend.Txn, from, to []byte, held localtxn.Held) error {
 		Create(t, h.kind, to, fields, h.expiry)
 	}
 	return err
+}
+
+func copyList(t frontend.Txn, from, to []byte, held localtxn.Held) error {
+	// This read makes the root the guard of its parts again; see frontend.Txn.Peek.
+	l, err := OpenList(t, from, t.Get(from).Value, func(int64) error { return nil })
+	if err != nil {
+		return err
+	}
+	elements, err := l.Range(0, l.Len())
+	if err != nil {
+		return err
+	}
+	return CreateList(t, to, elements, frontend.Expiry{At: held.Expires})
 }
 
 func copySorted(h *Hash, to []byte) error {
@@ -379,7 +401,7 @@ func Move(t frontend.Txn, from, to []byte, held localtxn.Held) error {
 	if IsRoot(held.Value) && ring.PartitionOf(from) == ring.PartitionOf(to) {
 		h, err := Open(t, KindOf(held.Value), from)
 		if err == nil {
-			err = h.table.load([]uint32{0}) // checks the owner record
+			_, err = h.table.peek(nil) // checks the owner record
 		}
 		if err != nil {
 			return err

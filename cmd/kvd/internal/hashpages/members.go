@@ -14,7 +14,7 @@ import (
 // precede it. A long name is stored once, in a blob that the page and the link both refer to
 // (format.go).
 
-func openTree(t *table) *tree { return &tree{t, map[int64]*treeNode{}} }
+func openTree(t *table) *tree { return &tree{table: t, nodes: map[int64]*treeNode{}} }
 
 // buildTree adds the tree to a new table that has the given members.
 func buildTree(built *table, members []collection.Member) {
@@ -45,16 +45,13 @@ func (t *tree) readName(l *link) (_ []byte, err error) {
 
 // readMembers returns the members of links.
 func (t *tree) readMembers(links []*link) ([]collection.Member, error) {
-	names := make([]*item, len(links))
-	for i, l := range links {
-		names[i] = &l.name
-	}
-	if err := t.loadBlobs(names); err != nil {
+	names, err := t.elementsOf(links)
+	if err != nil {
 		return nil, err
 	}
 	members := make([]collection.Member, len(links))
 	for i, l := range links {
-		members[i] = collection.Member{Score: l.score, Name: t.dataOf(&l.name)}
+		members[i] = collection.Member{Score: l.score, Name: names[i]}
 	}
 	return members, nil
 }

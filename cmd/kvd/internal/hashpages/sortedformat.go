@@ -64,12 +64,18 @@ func (r *root) nodeChecksum(number int64, content []byte) uint64 {
 //	checksum u64 big-endian | height u8 | number of links uvarint | link*
 //	link in a leaf:         score | name item
 //	link in an inner node:  score | name item | child uvarint | members uvarint
+//
+// For the links of a list, see appendListLink.
 func (r *root) encodeNode(number int64, n *treeNode) []byte {
 	b := make([]byte, checksumBytes, 2*checksumBytes+n.storedBytes())
 	b = binary.AppendUvarint(append(b, n.height), uint64(len(n.links)))
 	for i := range n.links {
 		l := &n.links[i]
-		b = l.name.appendTo(collection.AppendScore(b, l.score))
+		if r.kind == ListKind {
+			b = appendListLink(b, l, n.height)
+		} else {
+			b = l.name.appendTo(collection.AppendScore(b, l.score))
+		}
 		if n.height > 0 {
 			b = binary.AppendUvarint(binary.AppendUvarint(b, uint64(l.child)), uint64(l.count))
 		}
@@ -78,29 +84,44 @@ func (r *root) encodeNode(number int64, n *treeNode) []byte {
 	return b
 }
 
+// isNode reports whether the blob with a number has the checksum of a node.
+func (r *root) isNode(number int64, b []byte) bool {
+	return len(b) >= checksumBytes && checksumIn(b) == r.nodeChecksum(number, b[checksumBytes:])
+}
+
+// cutLink decodes a link up to its child.
+func (r *root) cutLink(b []byte, height byte) (l link, rest []byte, ok bool) {
+	if r.kind == ListKind {
+		return cutListLink(b, height)
+	}
+	name, rest, ok := cutItem(b[min(scoreBytes, len(b)):])
+	if !ok || math.IsNaN(scoreOf(b)) {
+		return link{}, nil, false
+	}
+	return link{score: scoreOf(b), name: name}, rest, true
+}
+
 // decodeNode is the inverse of encodeNode. It returns ErrCorrupt for any invalid encoding.
 func (r *root) decodeNode(number int64, b []byte) (*treeNode, error) {
-	if len(b) < checksumBytes ||
-		binary.BigEndian.Uint64(b) != r.nodeChecksum(number, b[checksumBytes:]) {
+	if !r.isNode(number, b) {
 		return nil, ErrCorrupt
 	}
 
 	d := fields.Decoder{Rest: b[checksumBytes:]}
 	height := d.Byte()
 	links := d.Uvarint()
-	if links == 0 || links > uint64(len(b)/scoreBytes) {
+	if links == 0 || links > uint64(len(d.Rest)) {
 		return nil, ErrCorrupt
 	}
 
 	n := &treeNode{height: height, links: make([]link, links, links+1)}
 	for i := range n.links {
-		name, rest, ok := cutItem(d.Rest[min(scoreBytes, len(d.Rest)):])
-		if !ok || math.IsNaN(scoreOf(d.Rest)) {
+		var ok bool
+		if n.links[i], d.Rest, ok = r.cutLink(d.Rest, height); !ok {
 			return nil, ErrCorrupt
 		}
 
-		n.links[i] = link{score: scoreOf(d.Rest), name: name, count: 1}
-		d.Rest = rest
+		n.links[i].count = 1
 		if height == 0 {
 			continue
 		}

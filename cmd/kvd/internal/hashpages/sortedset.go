@@ -18,7 +18,7 @@ import (
 //
 //   - Above collection.MaxBytes (1 MiB), it must have pages.
 //   - Up to minPagedSortedBytes, it is a single value.
-//   - In between, pages are only an optimization, and require frontend.PrefersSortedPages. A sorted
+//   - In between, pages are only an optimization, and require frontend.PrefersPages. A sorted
 //     set that has pages keeps them, and a single value is converted above maxSingleSortedBytes.
 //
 // An optional conversion must not make a command exceed the limits of memory or of a transaction.
@@ -289,7 +289,7 @@ func (z *SortedSet) Save(expiry frontend.Expiry) error {
 	if t := z.tree; t != nil {
 		size := sortedBytes(t.fields, t.totalBytes)
 		if size > collection.MaxBytes ||
-			(size > minPagedSortedBytes && frontend.PrefersSortedPages(z.txn)) {
+			(size > minPagedSortedBytes && frontend.PrefersPages(z.txn)) {
 			return z.savePages(expiry)
 		}
 		if err := z.convertToSingle(between(0, z.Len())); err != nil {
@@ -300,7 +300,7 @@ func (z *SortedSet) Save(expiry frontend.Expiry) error {
 	size := collection.SortedSetBytes(z.single.Members)
 	isConvertible := size > maxSingleSortedBytes && z.Len() <= maxConvertedMembers
 	prefersPages := isConvertible && z.txn.Bytes() < maxConvertingTxnBytes &&
-		frontend.PrefersSortedPages(z.txn)
+		frontend.PrefersPages(z.txn)
 	return z.saveWhole(expiry, size, prefersPages)
 }
 

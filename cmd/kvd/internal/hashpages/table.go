@@ -122,8 +122,11 @@ func openTable(from Reader, key []byte, r root) *table {
 
 // buildTable returns a new table with the fields.
 func buildTable(kind Kind, key []byte, id ID, seed [16]byte, fields []Field) *table {
-	t := openTable(nil, key, root{kind: kind, id: id, seed: seed})
+	if kind == ListKind {
+		return buildList(key, id, seed, ElementsOf(fields))
+	}
 
+	t := openTable(nil, key, root{kind: kind, id: id, seed: seed})
 	t.pages = minPagesFor(estimatePageBytes(fields))
 	for number := range t.pages {
 		t.cache[number] = &page{isDirty: true}
@@ -138,6 +141,13 @@ func buildTable(kind Kind, key []byte, id ID, seed [16]byte, fields []Field) *ta
 		buildTree(t, membersOf(fields))
 	}
 	return t
+}
+
+// create writes a table that has been built: its root, its owner record and its other parts.
+func (t *table) create(txn frontend.Txn, expiry frontend.Expiry) {
+	expiry.Put(txn, t.key, t.root.encode())
+	txn.Put(t.ownerKey, t.ownerRecord(t.key), 0)
+	t.flushTo(txn)
 }
 
 // ownerRecord returns the encoded owner record, which says that the parts belong to the root at
@@ -161,15 +171,16 @@ func estimatePageBytes(fields []Field) (size int64) {
 
 // Limits of one call of Reader.Peek, which reads several keys at once.
 const (
-	maxPeekKeys  = 256
+	maxPeekKeys  = 1024
 	maxPeekBytes = 1 << 20
 )
 
-// peek reads parts. The first read of a table also fetches the owner record, and verifies that the
-// parts belong to this root and that the sweeper has not begun to delete them.
+// peek reads pages or nodes. The first read of a table also fetches the owner record, and verifies
+// that the parts belong to this root and that the sweeper has not begun to delete them.
 func (t *table) peek(keys [][]byte) ([]localtxn.Held, error) {
 	if t.isOwnerChecked {
-		return t.from.Peek(keys...), nil
+		states := t.from.Peek(keys...)
+		return states, t.resolveStaged(states)
 	}
 
 	states := t.from.Peek(append(keys, t.ownerKey)...)
@@ -178,7 +189,7 @@ func (t *table) peek(keys [][]byte) ([]localtxn.Held, error) {
 		return nil, ErrCorrupt
 	}
 	t.isOwnerChecked = true
-	return states, nil
+	return states, t.resolveStaged(states)
 }
 
 // load reads the pages that are not cached.

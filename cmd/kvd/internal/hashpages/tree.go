@@ -14,7 +14,7 @@ const (
 	minLinks     = 8
 
 	topNode   = 0  // the number of the top node, which no blob has
-	linkBytes = 64 // the memory of a link
+	linkBytes = 72 // the memory of a link
 )
 
 // tree is a B+ tree that orders the members of a large sorted set. Inner nodes count the members
@@ -25,9 +25,13 @@ const (
 // The rank of a member is the number of members that precede it. Each member is a field of the
 // table, so t.fields is the number of all members. The root of the tree is called the top node,
 // because "root" is the value of the user's key.
+//
+// A large list has such a tree too, which finds its elements only by rank; see listtree.go.
 type tree struct {
 	*table
 	nodes map[int64]*treeNode // the nodes that have been read or created, by blob number
+	// freeLinks is the number of links whose memory is reserved, and that forgetLeaves has freed.
+	freeLinks int
 }
 
 type treeNode struct {
@@ -39,10 +43,11 @@ type treeNode struct {
 
 // link is a member in a leaf. In an inner node, it is a child together with its first member.
 type link struct {
-	score float64
-	name  item // a long name shares its blob with the entry in the pages
-	child int64
-	count int // of members; 1 in a leaf
+	score    float64
+	name     item // a long name shares its blob with the entry in the pages
+	child    int64
+	count    int    // of members; 1 in a leaf
+	checksum uint64 // of the child, in a list; writeNodes updates it
 }
 
 func countOf(links []link) (count int) {
@@ -71,12 +76,12 @@ func (t *tree) loadNodes(branches []branch, height byte) error {
 
 	slices.SortFunc(missing, func(a, b branch) int { return cmp.Compare(a.number, b.number) })
 	for chunk := range slices.Chunk(slices.Compact(missing), maxPeekKeys) {
-		keys := make([][]byte, len(chunk))
+		numbers := make([]int64, len(chunk))
 		for i, b := range chunk {
-			keys[i] = partKey(t.ownerKey, blobLetter, b.number)
+			numbers[i] = b.number
 		}
 
-		states, err := t.peek(keys)
+		states, err := t.peek(t.blobKeys(numbers))
 		if err != nil {
 			return err
 		}
@@ -86,7 +91,9 @@ func (t *tree) loadNodes(branches []branch, height byte) error {
 			if err != nil || countOf(n.links) != b.count {
 				return ErrCorrupt
 			}
-			if err := reserve(t.from, cap(n.links)*linkBytes); err != nil {
+			reused := min(t.freeLinks, cap(n.links))
+			t.freeLinks -= reused
+			if err := reserve(t.from, (cap(n.links)-reused)*linkBytes); err != nil {
 				return err
 			}
 			t.nodes[b.number] = n
@@ -99,6 +106,16 @@ func (t *tree) loadNodes(branches []branch, height byte) error {
 		}
 	}
 	return nil
+}
+
+// forgetLeaves frees the unchanged leaves, so that a long walk needs little memory.
+func (t *tree) forgetLeaves() {
+	for number, n := range t.nodes {
+		if n.height == 0 && !n.isDirty {
+			t.freeLinks += cap(n.links)
+			delete(t.nodes, number)
+		}
+	}
 }
 
 // search returns, for each of n targets, the number of members that precede it. The function
@@ -184,6 +201,17 @@ type edit struct {
 	inserted []link
 }
 
+// len returns the number of members that e removes.
+func (e edit) len() int { return e.to - e.from }
+
+// addTo appends e unless it removes nothing.
+func (e edit) addTo(edits []edit) []edit {
+	if e.len() == 0 {
+		return edits
+	}
+	return append(edits, e)
+}
+
 // apply makes edits whose ranks all refer to the present state. search or collect must have loaded
 // their leaves. At least one member must remain.
 func (t *tree) apply(edits ...edit) error {
@@ -196,13 +224,9 @@ func (t *tree) apply(edits ...edit) error {
 		return err
 	}
 
-	// The top node must keep its number. To grow, the tree moves its links into new children.
-	for top.isOverfull() {
-		top.links = t.appendSplit(nil, t.addNode(top.height, top.links))
-		top.height++
-	}
+	t.grow()
 
-	// To shrink, it takes over the links of an only child.
+	// To shrink, the top node takes over the links of an only child.
 	for top.height > 0 && len(top.links) == 1 {
 		only := top.links[0]
 		if err := t.loadNodes([]branch{{only.child, 0, only.count}}, top.height-1); err != nil {
@@ -212,6 +236,13 @@ func (t *tree) apply(edits ...edit) error {
 		top.height--
 	}
 	return nil
+}
+
+// grow moves the links of an overfull top node into new children, because it must keep its number.
+func (t *tree) grow() {
+	for top := t.nodes[topNode]; top.isOverfull(); top.height++ {
+		top.links = t.appendSplit(nil, t.addNode(top.height, top.links))
+	}
 }
 
 // splice changes leaves and counts, but not the shape of the tree. The ranks are relative to n.
@@ -307,7 +338,11 @@ func (t *tree) appendSplit(dst []link, number int64) []link {
 		t.dropNode(number)
 		return dst
 	case !n.isOverfull():
-		return append(dst, link{n.links[0].score, n.links[0].name, number, countOf(n.links)})
+		l := link{child: number, count: countOf(n.links)}
+		if t.kind == SortedKind {
+			l.score, l.name = n.links[0].score, n.links[0].name
+		}
+		return append(dst, l)
 	}
 	half := len(n.links) / 2
 	right := t.addNode(n.height, n.links[half:])
@@ -329,11 +364,21 @@ func (t *tree) dropNode(number int64) []link {
 	return links
 }
 
-// writeNodes passes the changed nodes to the table, for its next flush.
-func (t *tree) writeNodes() {
-	for number, n := range t.nodes {
-		if n.isDirty {
-			t.writeBlob(number, t.encodeNode(number, n))
-		}
+// writeNodes passes the changed nodes to the table, for its next flush. It returns the checksum of
+// the top node if that has changed.
+func (t *tree) writeNodes() (checksum uint64) { return t.writeNode(topNode, 0) }
+
+// writeNode writes a node if it has changed, after its children, and returns its checksum. The
+// ancestors of a changed node have changed too.
+func (t *tree) writeNode(number int64, oldChecksum uint64) uint64 {
+	n := t.nodes[number]
+	if n == nil || !n.isDirty {
+		return oldChecksum
 	}
+	for i := 0; n.height > 0 && i < len(n.links); i++ {
+		n.links[i].checksum = t.writeNode(n.links[i].child, n.links[i].checksum)
+	}
+	encoded := t.encodeNode(number, n)
+	t.writeBlob(number, encoded)
+	return checksumIn(encoded)
 }

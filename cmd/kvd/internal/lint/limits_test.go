@@ -55,7 +55,8 @@ var statedLimits = map[string][]string{
 			"{size cluster.maxInvocationBytes} in total",
 		"| Unread replies | {size tcp.maxQueuedBytes} per connection",
 		"on a standalone node | {size hashpages.maxAllBytes} |",
-		"| List | {size collection.MaxBytes},",
+		"each of the size of a value; {size collection.MaxBytes} in a bucket without pages",
+		"also for `COPY` and `DUMP` | {size hashpages.maxAllBytes} |",
 		"| {count redis.maxCombinedMembers} members and {size redis.maxCombinedBytes} of all inputs",
 		"that decodes to {size rdb.maxPayloadMemory}",
 		"or script decodes | {size redis.maxWorkBytes},",
@@ -94,7 +95,8 @@ var statedLimits = map[string][]string{
 	"docs/reference/compatibility.md": {
 		"a `COUNT` below {count redis.minScriptScan} as {count redis.minScriptScan}.",
 	},
-	"docs/redis.md": {"is one value of at most {size collection.MaxBytes}",
+	"docs/redis.md": {"leaves it above {size hashpages.maxSingleListBytes}",
+		"again at {size hashpages.minPagedListBytes}",
 		"leaves it above {size hashpages.maxSingleSortedBytes}", "again at {size hashpages.minPagedSortedBytes}"},
 }
 

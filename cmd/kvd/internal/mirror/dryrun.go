@@ -134,9 +134,9 @@ func (c *copier) compareFields(ctx context.Context, key []byte) (differs bool, e
 		}), nil
 }
 
-// readHash returns the fields of a hash, sorted by name, and the state of its key. The hash may be
-// a single value or divided into pages. It is read with settledRead (side.go), a strict and synced
-// read.
+// readHash returns the fields of a hash, sorted by name unless it is a list, and the state of its
+// key. The hash may be a single value or divided into pages. It is read with settledRead (side.go),
+// a strict and synced read.
 func readHash(ctx context.Context, from side, key []byte) ([]hashpages.Field, localtxn.Held,
 	error) {
 	fields, held, err := hashpages.Read(func(keys [][]byte) ([]localtxn.Held, error) {
@@ -157,6 +157,10 @@ func readHash(ctx context.Context, from side, key []byte) ([]hashpages.Field, lo
 	if single, ok := hashpages.FieldsOf(held.Value); ok {
 		fields = single
 	}
-	slices.SortFunc(fields, func(a, b hashpages.Field) int { return bytes.Compare(a.Name, b.Name) })
+	if hashpages.KindOf(held.Value) != hashpages.ListKind {
+		slices.SortFunc(fields, func(a, b hashpages.Field) int {
+			return bytes.Compare(a.Name, b.Name)
+		})
+	}
 	return fields, held, err
 }

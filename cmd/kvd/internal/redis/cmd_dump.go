@@ -3,7 +3,6 @@ package redis
 import (
 	"bytes"
 
-	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/cmd/kvd/internal/hashpages"
@@ -46,7 +45,14 @@ func (c *call) payloadOf(key []byte, h localtxn.Held) ([]byte, error) {
 		if err != nil {
 			return nil, err
 		}
-		return rdb.DumpList(l.elements), nil
+		elements, err := l.Range(0, l.Len())
+		if err == nil {
+			err = c.reserveFor(hashpages.StoredBytes(h.Value)-int64(len(h.Value)), growth)
+		}
+		if err != nil {
+			return nil, err
+		}
+		return rdb.DumpList(elements), nil
 
 	case frontend.SortedSetType:
 		members, err := allMembers(container{c: c, key: key, value: h.Value})
@@ -154,10 +160,14 @@ func restore(c *call) error {
 		// must be written in one transaction, but a cluster starts none for a command that reads
 		// nothing. Has is called only to make this command read.
 		c.Has(key)
-		hashpages.Create(&c.Metered, v.Kind(), key, v.Fields, expiry)
+		if v.Type == rdb.List {
+			err = hashpages.CreateList(&c.Metered, key, hashpages.ElementsOf(v.Fields), expiry)
+		} else {
+			hashpages.Create(&c.Metered, v.Kind(), key, v.Fields, expiry)
+		}
 	}
 	c.Status("OK")
-	return nil
+	return err
 }
 
 func (c *call) decodePayload(payload []byte) (rdb.Value, error) {
@@ -168,8 +178,6 @@ func (c *call) decodePayload(payload []byte) (rdb.Value, error) {
 		return v, refuse("ERR %v", err)
 	case !v.IsSupported():
 		return v, refuse("ERR kvd does not support the type %s", v.Type)
-	case v.IsTooLarge && v.Type == rdb.List:
-		return v, collection.ErrTooLarge
 	case v.IsTooLarge:
 		return v, refuse("ERR the %s is too large for RESTORE: write it in parts, or load it with "+
 			"kvd import", v.Type)

@@ -6,15 +6,13 @@ import (
 	"math"
 	"slices"
 
-	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/cmd/kvd/internal/frontend/memory"
+	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// Commands on lists; command.go explains the fields of the table. A list is stored as one value,
-// which package collection encodes. A command decodes the whole list, and the commands of a MULTI
-// share the decoded list until it is saved; see opened.go. A command may write its reply before a
-// step that can fail, because batch.step replaces the reply with the error.
+// Commands on lists; command.go explains the fields of the table. Package hashpages stores lists.
+// The commands of a MULTI share a decoded list until it is saved; see opened.go. A command may
+// write its reply before a step that can fail, because batch.step replaces it with the error.
 var listCommands = bufferedCommands([]command{
 	{name: "lpush", arity: -3, keys: one, flags: writes, rule: canUpdate, on: push(left, true)},
 	{name: "rpush", arity: -3, keys: one, flags: writes, rule: canUpdate, on: push(right, true)},
@@ -37,139 +35,48 @@ var listCommands = bufferedCommands([]command{
 	{name: "lpos", arity: -3, keys: one, rule: canRead, on: lpos},
 })
 
-// side is one of the ends of a list.
-type side bool
+// side is one of the ends of a list or a sorted set.
+type side = hashpages.Side
 
 const (
-	left  side = false
-	right side = true
+	left  = hashpages.Left
+	right = hashpages.Right
 )
 
-// decodedList is a decoded list. A key that does not exist is an empty list.
-type decodedList struct {
-	container
-	elements  [][]byte
-	bytes     int // of the elements when they are encoded
-	commands  int // the number of commands that have used it since it was decoded
-	isChanged bool
-}
+// openList is a decoded list. A key that does not exist is an empty list.
+type openList struct{ *hashpages.List }
 
 // list returns the list at a key. Changes to it reach the store later; see openedSet.
-func (c *call) list(arg []byte) (*decodedList, error) {
-	l, err := openDecoded(c, arg, frontend.ListType, func(s container) (*decodedList, error) {
-		if err := c.reserveFor(int64(s.len), decodedBytes); err != nil || s.len == 0 {
-			return &decodedList{container: s}, err
-		}
-		all, err := collection.DecodeList(s.content)
-		return &decodedList{container: s, elements: all, bytes: collection.ElementBytes(all)}, err
+func (c *call) list(arg []byte) (openList, error) {
+	return openDecoded(c, arg, frontend.ListType, func(s container) (openList, error) {
+		l, err := hashpages.OpenList(&c.Metered, s.key, s.value, c.addWork)
+		return openList{l}, err
 	})
-	if err == nil {
-		l.commands++
-	}
-	return l, err
-}
-
-// searchedList is like call.list for the command's key. It also counts the comparison of all
-// elements as work; see maxWorkBytes.
-func (c *call) searchedList() (*decodedList, error) {
-	l, err := c.list(c.args[1])
-	if err != nil {
-		return nil, err
-	}
-	return l, l.addWork(l.bytes)
-}
-
-// addWork counts a pass over the list toward maxWorkBytes. The command that has decoded the list is
-// exempt, because the decoding has been counted.
-func (l *decodedList) addWork(amount int) error {
-	if l.commands == 1 {
-		return nil
-	}
-	return l.c.addWork(int64(amount))
-}
-
-func (l *decodedList) Len() int { return len(l.elements) }
-
-// Save writes a changed list to the transaction, or deletes its key if the list is empty.
-func (l *decodedList) Save(expiry frontend.Expiry) error {
-	switch {
-	case !l.isChanged: // the stored value is current
-	case l.Len() == 0:
-		l.c.Delete(l.key)
-	case !l.c.Reserve(memory.WriteCopies * max(l.bytes-len(l.content), 0)):
-		return memory.ErrShort
-	default:
-		value, err := collection.EncodeList(l.elements)
-		if err != nil {
-			return err
-		}
-		expiry.Put(l.c, l.key, value)
-	}
-	return nil
-}
-
-// replace replaces l.elements[from:to]. After an error, the list is unchanged.
-func (l *decodedList) replace(from, to int, elements ...[]byte) error {
-	added := collection.ElementBytes(elements)
-	size := l.bytes + added - collection.ElementBytes(l.elements[from:to])
-	if collection.ValueBytes(l.Len()+len(elements)-(to-from), size) > collection.MaxBytes {
-		return collection.ErrTooLarge
-	}
-	// Reserve the new elements, and for each half of decodedBytes, the estimated overhead of a
-	// decoded element including room to grow.
-	if err := l.c.reserveFor(1, added+len(elements)*decodedBytes/2); err != nil {
-		return err
-	}
-
-	if len(elements) != to-from { // the rest of the list moves
-		if err := l.addWork(l.Len() - to); err != nil {
-			return err
-		}
-	}
-
-	l.elements = slices.Replace(l.elements, from, to, elements...)
-	l.bytes = size
-	l.isChanged = true
-	return nil
-}
-
-// trim keeps only l.elements[from:to].
-func (l *decodedList) trim(from, to int) {
-	l.bytes -= collection.ElementBytes(l.elements[:from]) + collection.ElementBytes(l.elements[to:])
-	l.elements = l.elements[from:to]
-	l.isChanged = true
 }
 
 // push adds elements one after the other.
-func (l *decodedList) push(to side, elements ...[]byte) error {
+func (l openList) push(to side, elements ...[]byte) error {
 	if to == right {
-		return l.replace(l.Len(), l.Len(), elements...)
+		return l.Replace(l.Len(), l.Len(), elements...)
 	}
-	err := l.replace(0, 0, elements...)
-	if err == nil {
-		slices.Reverse(l.elements[:len(elements)])
+	if len(elements) > 1 {
+		elements = slices.Clone(elements)
+		slices.Reverse(elements)
 	}
-	return err
+	return l.Replace(0, 0, elements...)
 }
 
-// pop removes up to limit elements, and returns them in the order of their removal. The result is
-// valid until the next change.
-func (l *decodedList) pop(from side, limit int64) (removed [][]byte) {
-	switch n := int(min(limit, int64(l.Len()))); {
-	case n == 0: // without a call of trim, the list does not count as changed
-	case from == left:
-		removed = l.elements[:n]
-		l.trim(n, l.Len())
-	default:
-		removed = l.elements[l.Len()-n:]
-		l.trim(0, l.Len()-n)
-		slices.Reverse(removed)
+// outermost returns the positions of up to n elements at one side.
+func (l openList) outermost(at side, n int64) (from, to int) {
+	count := int(min(n, int64(l.Len())))
+	if at == left {
+		return 0, count
 	}
-	return removed
+	return l.Len() - count, l.Len()
 }
 
 // position converts the index in arg, and returns -1 if there is no such element.
-func (l *decodedList) position(arg []byte) (int, error) {
+func (l openList) position(arg []byte) (int, error) {
 	i, err := parseInt(arg)
 	if i < 0 {
 		i += int64(l.Len())
@@ -180,17 +87,21 @@ func (l *decodedList) position(arg []byte) (int, error) {
 	return int(i), nil
 }
 
-// matches returns the positions of element among the first limit ones from one side.
-func (l *decodedList) matches(element []byte, from side, limit int64) (positions []int) {
-	for i := range int(min(limit, int64(len(l.elements)))) {
-		if from == right {
-			i = len(l.elements) - 1 - i
+// find returns the positions of an element that the options of LPOS select.
+func (c *call) find(l openList, element []byte, o positionOptions) (positions []int, err error) {
+	const positionBytes = 96 // in a slice with room to grow, and as a range of LREM
+	skipped := int64(0)
+	limit := min(cmp.Or(o.maxLen, math.MaxInt64), int64(l.Len()))
+	failure := l.Find(element, o.from, int(limit), func(at int) bool {
+		if skipped < o.rank-1 {
+			skipped++
+			return true
 		}
-		if bytes.Equal(l.elements[i], element) {
-			positions = append(positions, i)
-		}
-	}
-	return positions
+		positions = append(positions, at)
+		err = c.reserveFor(1, positionBytes)
+		return err == nil && int64(len(positions)) != o.count
+	})
+	return positions, cmp.Or(failure, err)
 }
 
 func (c *call) bulkArray(elements [][]byte) {
@@ -208,7 +119,7 @@ func push(to side, mayCreate bool) func(c *call) error {
 			err = l.push(to, c.args[2:]...)
 		}
 		if err == nil {
-			c.Int(int64(len(l.elements)))
+			c.Int(int64(l.Len()))
 		}
 		return err
 	}
@@ -230,17 +141,30 @@ func pop(from side) func(c *call) error {
 			return err
 		}
 
+		first, end := l.outermost(from, n)
+		popped, err := l.Range(first, end)
 		switch {
+		case err != nil:
+			return err
 		case l.Len() == 0 && hasCount:
 			c.NullArray()
 		case l.Len() == 0:
 			c.Null()
-		case hasCount:
-			c.bulkArray(l.pop(from, n))
+		case !hasCount:
+			c.Bulk(popped[0])
+		case from == left:
+			c.bulkArray(popped)
 		default:
-			c.Bulk(l.pop(from, 1)[0])
+			c.Array(len(popped))
+			for _, element := range slices.Backward(popped) {
+				c.Bulk(element)
+			}
 		}
-		return nil
+
+		if len(popped) == 0 { // the list does not count as changed
+			return nil
+		}
+		return l.Replace(first, end)
 	}
 }
 
@@ -250,15 +174,16 @@ func lindex(c *call) error {
 	if err == nil && l.Len() > 0 {
 		at, err = l.position(c.args[2])
 	}
-	switch {
-	case err != nil:
-		return err
-	case at < 0:
+	if err != nil || at < 0 {
 		c.Null()
-	default:
-		c.Bulk(l.elements[at])
+		return err
 	}
-	return nil
+
+	found, err := l.Range(at, at+1)
+	if err == nil {
+		c.Bulk(found[0])
+	}
+	return err
 }
 
 func lset(c *call) error {
@@ -278,7 +203,7 @@ func lset(c *call) error {
 		return replyError("ERR index out of range")
 	}
 	c.Status("OK")
-	return l.replace(at, at+1, c.args[3])
+	return l.Replace(at, at+1, c.args[3])
 }
 
 // linsert implements LINSERT key BEFORE|AFTER pivot element.
@@ -288,24 +213,29 @@ func linsert(c *call) error {
 		return errSyntax
 	}
 
-	l, err := c.searchedList()
+	l, err := c.list(c.args[1])
 	if err != nil {
 		return err
 	}
 
-	at := slices.IndexFunc(l.elements, func(e []byte) bool { return bytes.Equal(e, c.args[3]) })
+	found, err := c.find(l, c.args[3], positionOptions{count: 1})
 	switch {
+	case err != nil:
+		return err
 	case l.Len() == 0:
 		c.Int(0)
 		return nil
-	case at < 0:
+	case len(found) == 0:
 		c.Int(-1)
 		return nil
-	case isAfter:
+	}
+
+	at := found[0]
+	if isAfter {
 		at++
 	}
 	c.Int(int64(l.Len() + 1))
-	return l.replace(at, at, c.args[4])
+	return l.Replace(at, at, c.args[4])
 }
 
 // parseDirected parses a number whose sign selects the side from which a command searches.
@@ -324,33 +254,24 @@ func lrem(c *call) error {
 		return err
 	}
 
-	l, err := c.searchedList()
+	l, err := c.list(c.args[1])
 	if err != nil {
 		return err
 	}
 
-	found := l.matches(c.args[3], from, math.MaxInt64)
-	if n > 0 {
-		found = found[:min(n, int64(len(found)))]
+	found, err := c.find(l, c.args[3], positionOptions{count: n, from: from})
+	if err != nil {
+		return err
 	}
-
 	c.Int(int64(len(found)))
-	if len(found) == 0 {
-		return nil
+	if from == right {
+		slices.Reverse(found)
 	}
-
-	// found holds all occurrences between its two ends, so remove all within that range.
-	first, last := slices.Min(found), slices.Max(found)
-	kept := slices.DeleteFunc(l.elements[first:last+1],
-		func(e []byte) bool { return bytes.Equal(e, c.args[3]) })
-	l.elements = slices.Delete(l.elements, first+len(kept), last+1)
-	l.bytes = collection.ElementBytes(l.elements)
-	l.isChanged = true
-	return nil
+	return l.RemoveEach(found)
 }
 
 // listRange returns the list and the range of a command such as LRANGE key start stop.
-func (c *call) listRange() (l *decodedList, from, to int, err error) {
+func (c *call) listRange() (l openList, from, to int, err error) {
 	start, stop, err := parseInts(c.args[2], c.args[3])
 	if err == nil {
 		l, err = c.list(c.args[1])
@@ -363,8 +284,12 @@ func (c *call) listRange() (l *decodedList, from, to int, err error) {
 
 func lrange(c *call) error {
 	l, from, to, err := c.listRange()
+	if err != nil {
+		return err
+	}
+	elements, err := l.Range(from, to)
 	if err == nil {
-		c.bulkArray(l.elements[from:to])
+		c.bulkArray(elements)
 	}
 	return err
 }
@@ -372,7 +297,7 @@ func lrange(c *call) error {
 func ltrim(c *call) error {
 	l, from, to, err := c.listRange()
 	if err == nil && l.Len() > 0 {
-		l.trim(from, to) // as in Redis, this counts as a write for WATCH even if nothing is removed
+		err = l.Trim(from, to) // as in Redis, WATCH sees a write even if nothing is removed
 	}
 	c.Status("OK")
 	return err
@@ -421,15 +346,17 @@ func lpos(c *call) error {
 		return err
 	}
 
-	l, err := c.searchedList()
+	l, err := c.list(c.args[1])
 	if err != nil {
 		return err
 	}
 
-	found := l.matches(c.args[2], o.from, cmp.Or(o.maxLen, math.MaxInt64))
-	found = found[min(o.rank-1, int64(len(found))):]
-	found = found[:min(cmp.Or(o.count, math.MaxInt64), int64(len(found)))]
-	switch {
+	if !o.hasCount {
+		o.count = 1
+	}
+	switch found, err := c.find(l, c.args[2], o); {
+	case err != nil:
+		return err
 	case o.hasCount:
 		c.Array(len(found))
 		for _, at := range found {
@@ -463,14 +390,18 @@ func (c *call) moveElement(from, to side) error {
 		return nil
 	}
 
-	moved := source.elements[0]
-	if from == right {
-		moved = source.elements[source.Len()-1]
+	first, end := source.outermost(from, 1)
+	found, err := source.Range(first, end)
+	if err != nil {
+		return err
 	}
 
+	moved := found[0]
 	c.Bulk(moved)
 	if bytes.Equal(c.args[1], c.args[2]) {
-		source.pop(from, 1)
+		if err := source.Replace(first, end); err != nil {
+			return err
+		}
 		return source.push(to, moved)
 	}
 
@@ -481,6 +412,5 @@ func (c *call) moveElement(from, to side) error {
 	if err := target.push(to, moved); err != nil { // first, because only this can be refused
 		return err
 	}
-	source.pop(from, 1)
-	return nil
+	return source.Replace(first, end)
 }

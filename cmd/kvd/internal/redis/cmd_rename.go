@@ -75,10 +75,12 @@ func copyValue(c *call) error {
 
 	h := c.Get(c.key(c.args[1]))
 	copies := h.Version > 0 && (replaces || c.Has(c.key(c.args[2])).Version == 0)
-	if copies && hashpages.IsRoot(h.Value) && hashpages.KindOf(h.Value) == hashpages.SortedKind {
-		// The copy of a sorted set in pages may be a single value. The size of the transaction then
-		// does not limit how often a script or a MULTI repeats the copy, so the copy counts toward
-		// maxWorkBytes.
+	kind := hashpages.KindOf(h.Value)
+	hasTree := kind == hashpages.SortedKind || kind == hashpages.ListKind
+	if copies && hashpages.IsRoot(h.Value) && hasTree {
+		// The copy of a list or a sorted set in pages may be a single value. The size of the
+		// transaction then does not limit how often a script or a MULTI repeats the copy, so the
+		// copy counts toward maxWorkBytes.
 		if err := c.addWork(hashpages.StoredBytes(h.Value)); err != nil {
 			return err
 		}

@@ -28,7 +28,8 @@ func collectionError(err error) error {
 	case hashpages.ErrType:
 		return errType
 	case hashpages.ErrCorrupt, hashpages.ErrTooLarge, hashpages.ErrNoPages,
-		hashpages.ErrRangeTooLarge, collection.ErrCorrupt, collection.ErrTooLarge:
+		hashpages.ErrRangeTooLarge, hashpages.ErrListTooLarge, hashpages.ErrListTooLong,
+		hashpages.ErrNoListPages, collection.ErrCorrupt:
 		return replyError("ERR " + err.Error())
 	}
 	return err
@@ -115,7 +116,7 @@ func (c *call) openContainer(arg []byte, kind byte) (s container, err error) {
 	if kind == frontend.SortedSetType {
 		s.len, err = hashpages.SortedLen(h.Value)
 	} else {
-		s.len, err = collection.Len(content)
+		s.len, err = hashpages.ListLen(h.Value)
 	}
 	return s, err
 }

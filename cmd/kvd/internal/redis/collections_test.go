@@ -3,12 +3,14 @@ package redis
 import (
 	"fmt"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
 
-	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/cmd/kvd/internal/rdb"
 	"kvd/cmd/kvprove/testform"
 )
@@ -159,8 +161,6 @@ func TestDumpAndRestore(t *testing.T) {
 		"-ERR DUMP payload version or checksum are wrong": {"0", valid[:2] + "w" + valid[3:], "REPLACE"},
 		"-ERR Bad data format":                            {"0", string(rdb.DumpList(nil)), "REPLACE"},
 		"-ERR Invalid TTL":                                {"-1", valid, "REPLACE"},
-		"-ERR a list can hold at most": {"0", string(rdb.DumpList([][]byte{make([]byte, 1<<20)})),
-			"REPLACE"},
 	} {
 		if got := c.send(append([]string{"RESTORE", "copy"}, args...)...); !strings.HasPrefix(got, want) {
 			t.Errorf("%s, want %s", got, want)
@@ -171,9 +171,10 @@ func TestDumpAndRestore(t *testing.T) {
 	story(t, c, "EXISTS copy => :0")
 }
 
-func TestOnlyAListRefusesToGrowBeyondOneValue(t *testing.T) {
-	c := dial(t, serve(t, Options{}))
-	tooLarge := "-ERR " + collection.ErrTooLarge.Error()
+func TestOnlyAListNeedsTheFeatureLevelToGrowBeyondOneValue(t *testing.T) {
+	held := storetest.HeldNode(t)
+	c := dial(t, start(t, frontend.Options{Store: frontend.Standalone(held), Node: held}, storetest.NewUsers(t)))
+	tooLarge := "-ERR " + hashpages.ErrNoListPages.Error()
 	large := strings.Repeat("x", 1<<20-20)
 	c.send("RPUSH", "l", large)
 	c.send("ZADD", "z", "1", large)
@@ -186,6 +187,9 @@ func TestOnlyAListRefusesToGrowBeyondOneValue(t *testing.T) {
 		LLEN l => :1
 		ZCARD z => :2
 		ZREMRANGEBYRANK z 0 0 => :1`)
+	if got := c.send("RESTORE", "copy", "0", string(rdb.DumpList([][]byte{make([]byte, 1<<20)}))); got != tooLarge {
+		t.Errorf("RESTORE: %s", got)
+	}
 }
 
 func TestCombiningHugeSets(t *testing.T) {
@@ -274,7 +278,7 @@ func TestSlowScriptThatListsKeysMissesNoConcurrentWrite(t *testing.T) {
 // time for which it blocks other writes.
 func TestTransactionCannotSearchWithoutLimit(t *testing.T) {
 	c := dial(t, serve(t, Options{}))
-	c.send("RPUSH", "l", strings.Repeat("x", 1<<19))
+	c.send(append([]string{"RPUSH", "l"}, slices.Repeat([]string{strings.Repeat("x", 1<<10)}, 1<<9)...)...)
 	c.Send("MULTI\r\nRPUSH l e\r\n" + strings.Repeat("LPOS l e\r\n", 300) + "EXEC\r\n")
 	for range 302 {
 		c.reply()
@@ -285,5 +289,5 @@ func TestTransactionCannotSearchWithoutLimit(t *testing.T) {
 	story(t, c, `
 		EVAL "redis.call('rpush', 'l', 'e') for i = 1, 300 do redis.pcall('lpos', 'l', 'e') end" 0 => -`+
 		string(errTooLarge)+`
-		LLEN l => :1`)
+		LLEN l => :512`)
 }

@@ -77,7 +77,9 @@ func (t *scriptTxn) noteWrite(key, value []byte) {
 
 func (t *scriptTxn) IsAtomic() bool { return frontend.IsAtomic(t.Txn) }
 
-func (t *scriptTxn) PrefersSortedPages() bool { return frontend.PrefersSortedPages(t.Txn) }
+func (t *scriptTxn) PrefersPages() bool { return frontend.PrefersPages(t.Txn) }
+
+func (t *scriptTxn) HasNewFeatures() bool { return frontend.HasNewFeatures(t.Txn) }
 
 func (t *scriptTxn) Fail(err error) { t.failure = cmp.Or(t.failure, err) }
 

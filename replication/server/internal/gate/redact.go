@@ -62,7 +62,7 @@ func redactStatus(status map[string]any) {
 	for name, value := range status {
 		switch name {
 		case "version", "time", "uptime_seconds", "draining", "requests", "disk_free_bytes",
-			"transport", "cluster", "health":
+			"transport", "cluster", "health", "standalone_feature_level":
 			// Every user may see these fields.
 		case "engine", "backup":
 			status[name] = hideText(value)

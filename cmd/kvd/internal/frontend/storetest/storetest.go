@@ -26,6 +26,18 @@ import (
 // later.
 func Node(t testing.TB) *node.Node {
 	t.Helper()
+	db := openDB(t)
+	if _, err := node.RaiseLevel(db); err != nil {
+		t.Fatal(err)
+	}
+	return node.New(db, node.Options{})
+}
+
+// HeldNode is Node at the feature level of version 1.2.
+func HeldNode(t testing.TB) *node.Node { return node.New(openDB(t), node.Options{}) }
+
+func openDB(t testing.TB) *lsm.DB {
+	t.Helper()
 	db, err := lsm.Open("/db", lsm.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
 	if err := errors.Join(err, node.InitStandalone(db)); err != nil {
 		t.Fatal(err)
@@ -35,7 +47,7 @@ func Node(t testing.TB) *node.Node {
 			t.Error(err)
 		}
 	})
-	return node.New(db, node.Options{})
+	return db
 }
 
 // SetRule changes the rule of a bucket through a store of package frontend.
