@@ -52,11 +52,21 @@ func AppendPair(dst, key []byte, values []version.Sibling, tellExpiry bool) []by
 //     which means no expiry. A client that rewrites the key then renews that TTL instead of
 //     preserving the old time; see [version.Sibling.VisibleExpiry].
 func (o *Op) AppendPair(dst, key []byte, values []version.Sibling) []byte {
-	dst = AppendPair(dst, key, values, o.TellExpiry && !o.HidesExpiry)
-	if o.TellExpiry && o.HidesExpiry {
+	dst = fields.AppendField(dst, key)
+	if o.OmitsValues {
+		dst = binary.AppendUvarint(dst, uint64(len(values)))
+		dst = append(dst, make([]byte, len(values))...) // their lengths
+	} else {
+		dst = appendValues(dst, values)
+	}
+
+	switch {
+	case o.TellExpiry && o.HidesExpiry:
 		for i := range values {
 			dst = binary.AppendUvarint(dst, values[i].VisibleExpiry())
 		}
+	case o.TellExpiry:
+		dst = appendExpiry(dst, values)
 	}
 	return dst
 }

@@ -65,7 +65,8 @@ const (
 func (s *scanOp) repairLevel(e *env.Env) (_ ring.Level, awaitsRepair bool) {
 	owners := len(e.Place.Owners(s.op.Part))
 	need, _ := s.op.Level.Need(owners)
-	awaitsRepair = need > 1 && !s.wantsSloppy && !e.Off.ReadRepair
+	hasValues := s.omitFlag == 0
+	awaitsRepair = need > 1 && !s.wantsSloppy && !e.Off.ReadRepair && hasValues
 	if need > owners/2 {
 		return ring.Quorum, awaitsRepair
 	}

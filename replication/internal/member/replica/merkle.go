@@ -170,3 +170,28 @@ func (s *merkleState) currentRoot() uint64 {
 	}
 	return s.root
 }
+
+// settled returns the root of a partition and the leaf with the given index. The objects of a write
+// become visible before the tree has them, so the root is UnknownRoot while a write is in progress,
+// and the leaf then means nothing. It does not block.
+func (ts *treeStore) settled(part ring.Partition, leaf int) (root uint64, sum ring.LeafSum) {
+	p := &ts.objects.parts[part]
+	if !p.mu.TryLock() {
+		return UnknownRoot, sum
+	}
+	defer p.mu.Unlock()
+
+	s := &ts.parts[part]
+	if s.tree != nil && leaf != noLeaf {
+		sum = s.tree.Leaf(leaf)
+	}
+	return s.currentRoot(), sum
+}
+
+const noLeaf = -1
+
+// settledRoot is settled without a leaf.
+func (ts *treeStore) settledRoot(part ring.Partition) uint64 {
+	root, _ := ts.settled(part, noLeaf)
+	return root
+}

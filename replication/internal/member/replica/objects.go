@@ -59,9 +59,10 @@ type partition struct {
 	// dropped is the partition epoch in which the node, as a previous owner, deleted the partition.
 	dropped uint64
 
-	floors     atomic.Pointer[floorState] // replaced under mu; see objectStore.floorsOf
-	isSweeping atomic.Bool                // a Sweep is in progress; see floorwork.go
-	overflow   indexOverflow              // of the tombstone index; see tombstonespace.go
+	floors     atomic.Pointer[floorState]    // replaced under mu; see objectStore.floorsOf
+	scanned    atomic.Pointer[scannedCommit] // see Span.readCommit
+	isSweeping atomic.Bool                   // a Sweep is in progress; see floorwork.go
+	overflow   indexOverflow                 // of the tombstone index; see tombstonespace.go
 }
 
 // isLeaving reports whether this node is a member that must no longer store data.

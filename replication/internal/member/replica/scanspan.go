@@ -1,10 +1,14 @@
 package replica
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/binary"
+	"iter"
 	"slices"
 	"time"
+
+	"github.com/cespare/xxhash/v2"
 
 	"kvd/replication/fields"
 	"kvd/replication/internal/cas"
@@ -17,6 +21,14 @@ import (
 // span therefore reads several partitions in one operation, so that the coordinator needs only one
 // message for each owner; see quorum.spanOp. A partition that fills a page by itself is left to an
 // ordinary scan.
+//
+// Even so, a replica needs a seek in each partition. Only one replica has to pay for that: it names
+// the Merkle root of the state that it has read, and a replica with the same root has the same
+// objects, and therefore the same page.
+
+// maxRunPartitions limits a run: the partitions that a Span reads from one snapshot. Their commit
+// records are read first, in vain if the page ends early, so the runs begin short and then double.
+const maxRunPartitions = 128
 
 // maxSpanTime limits the time for which a Span reads from the engine. Its reads are sequential, so
 // on a slow disk or with an object store it is faster if the client requests short spans
@@ -30,21 +42,71 @@ type Span struct {
 	MaxKeys      int // not counting tombstones
 	MaxBytes     int
 	WithCommits  bool // the range has linearizable keys, so the commit records are read too
+	OmitsValues  bool // see Work.OmitsValues
 
-	// Pages is the result: an encoded SpanPage for each partition in Wanted, up to where the span
-	// stopped. An element is nil if that partition could not be read.
-	Pages [][]byte
+	// Pages is the result for each partition in Wanted, up to where the span stopped.
+	Pages []EncodedPage
 	Bytes int // of Pages
 	Keys  int // in Pages, not counting tombstones
 
-	objects *objectStore
+	trees   *treeStore
+	work    Work   // reused for each partition
+	encoded []byte // likewise
+	mem     Arena  // of Pages
+}
+
+// EncodedPage is the result of a Span for one partition.
+type EncodedPage struct {
+	Data []byte // a SpanPage; nil if the partition could not be read, or if HasSameRoot
+	Root uint64 // of exactly the state that Data is from, or UnknownRoot
+	// HasSameRoot means that the replica has the root that the request names, and has read nothing.
+	HasSameRoot bool
 }
 
 // SpanItem is what two nodes exchange about one partition of a span.
 type SpanItem struct {
 	Part  ring.Partition
 	Epoch uint64 // of the partition
-	Data  []byte // the digest of a page in a request, or an encoded SpanPage in a response
+	// Data is the result of EncodedPage.AppendSummary in a request, and an encoded SpanPage in a
+	// response. It is empty if the coordinator has no page, or if the replica has the same one.
+	Data []byte
+}
+
+// The summary of a page is its digest and, optionally, its root as a u64. The digest is a hash of
+// hashBytes, or the page itself if that is shorter. A page is never empty.
+const hashBytes, rootBytes = 8, 8
+
+// AppendSummary appends what another replica needs to tell whether it has the same page. Version
+// 1.2 does not understand a root.
+func (p *EncodedPage) AppendSummary(dst []byte, withRoot bool) []byte {
+	if len(p.Data) < hashBytes {
+		dst = append(dst, p.Data...)
+	} else {
+		dst = binary.LittleEndian.AppendUint64(dst, xxhash.Sum64(p.Data))
+	}
+	if withRoot && p.Data != nil && p.Root != UnknownRoot {
+		dst = binary.LittleEndian.AppendUint64(dst, p.Root)
+	}
+	return dst
+}
+
+// cutRoot splits the summary of a page.
+func cutRoot(summary []byte) (digest []byte, root uint64) {
+	if len(summary) <= hashBytes {
+		return summary, UnknownRoot
+	}
+	at := len(summary) - rootBytes
+	return summary[:at], binary.LittleEndian.Uint64(summary[at:])
+}
+
+// Matches reports whether p equals the page with the given summary.
+func (p *EncodedPage) Matches(summary []byte) bool {
+	if p.Data == nil {
+		return p.HasSameRoot
+	}
+	var buf [hashBytes]byte
+	digest, _ := cutRoot(summary)
+	return bytes.Equal(p.AppendSummary(buf[:0], false), digest)
 }
 
 // SpanPage is the first page of a partition on one replica.
@@ -60,41 +122,66 @@ type SpanPage struct {
 
 // NewSpanWork returns the Work that reads s. It is a WorkScan, and subject to the same limits.
 func NewSpanWork(r *Replica, s *Span, purpose Purpose) *Work {
-	s.objects = &r.objects
+	s.trees = &r.trees
 	return &Work{Kind: WorkScan, For: purpose, span: s}
 }
 
 // SpanOf returns the Span that w reads, or nil.
 func SpanOf(w *Work) *Span { return w.span }
 
+// spanStart is what a Span learns about a partition before it takes the snapshot.
+type spanStart struct {
+	root        uint64
+	hasSameRoot bool
+	commit      cas.Record
+	err         error
+}
+
 // read returns the first error, and still reads the other partitions.
-func (s *Span) read(store Store) (firstErr error) {
-	_, isEngine := store.(EngineStore) // a simulation must not depend on the real clock
+func (s *Span) read() (firstErr error) {
+	_, isEngine := s.trees.objects.store.(EngineStore)
 	began := time.Now()
-	for _, item := range s.Wanted {
-		if s.Keys >= s.MaxKeys || (isEngine && time.Since(began) > maxSpanTime) {
+	// A simulation must not depend on the real clock.
+	isLate := func() bool { return isEngine && time.Since(began) > maxSpanTime }
+
+	ranges := rangeIter{objects: s.trees.objects, lower: s.Lower, upper: s.Upper}
+	defer ranges.release()
+
+	var run []spanStart // from the current partition on
+	starts := make([]spanStart, 0, min(len(s.Wanted), maxRunPartitions))
+	s.Pages = make([]EncodedPage, 0, len(s.Wanted))
+	for i, item := range s.Wanted {
+		if s.Keys >= s.MaxKeys {
 			break
 		}
 
-		p, err := s.readPage(item, s.MaxKeys-s.Keys)
-		if err != nil {
-			firstErr = cmp.Or(firstErr, err)
-			s.Pages = append(s.Pages, nil)
+		if len(run) == 0 {
+			run = starts
+			for _, next := range s.Wanted[i:min(i+min(i+1, maxRunPartitions), len(s.Wanted))] {
+				run = append(run, s.start(next))
+				if !run[len(run)-1].hasSameRoot && isLate() {
+					break
+				}
+			}
+			ranges.release()
+			ranges.last = s.Wanted[i+len(run)-1].Part
+		}
+
+		start := &run[0]
+		run = run[1:]
+		if start.hasSameRoot {
+			s.Pages = append(s.Pages, EncodedPage{HasSameRoot: true})
 			continue
 		}
-		if p.More && len(s.Pages) == 0 { // one partition fills the page
+
+		p, err := s.readPage(item, start, &ranges)
+		if err != nil {
+			firstErr = cmp.Or(firstErr, err)
+			s.Pages = append(s.Pages, EncodedPage{})
+		} else if !s.add(item.Part, &p, start.root) || p.More {
 			break
 		}
-
-		encoded := p.encode()
-		if s.Bytes+len(encoded) > s.MaxBytes {
-			break
-		}
-
-		s.Pages = append(s.Pages, encoded)
-		s.Bytes += len(encoded)
-		s.Keys += countLive(p.Entries)
-		if p.More {
+		if isLate() {
 			break
 		}
 	}
@@ -102,27 +189,87 @@ func (s *Span) read(store Store) (firstErr error) {
 	return firstErr
 }
 
-// readPage reads up to limit entries of one partition, and its commit record if s needs that.
-func (s *Span) readPage(item SpanItem, limit int) (p SpanPage, err error) {
-	w := Work{Kind: WorkScan, Part: item.Part, Epoch: item.Epoch, Key: cas.CommitKey(item.Part),
-		Lower: s.Lower, Upper: s.Upper, Limit: limit}
-	if s.WithCommits {
-		if err := s.objects.readOne(&w); err != nil {
-			return p, err
-		}
-		p.Commit, _ = cas.RecordOf(w.Result.Object)
-		writes, err := cas.DecodeCommit(p.Commit.Value)
-		// If none of the writes is in the range, only the floors of the record are sent.
-		if err == nil && !slices.ContainsFunc(writes, s.contains) {
-			floors, _, _ := floor.Cut(p.Commit.Value)
-			p.Commit.Value = floors.AppendTo(nil)
-		}
+// start compares the roots of a partition, and reads its commit record if s needs that.
+func (s *Span) start(item SpanItem) (start spanStart) {
+	w := &s.work
+	w.Part, w.Epoch, w.Key = item.Part, item.Epoch, cas.CommitKey(item.Part)
+	start.root = s.trees.settledRoot(item.Part)
+	_, theirs := cutRoot(item.Data)
+	start.hasSameRoot = start.root == theirs && theirs != UnknownRoot && !s.trees.objects.isStale(w)
+	if !start.hasSameRoot && s.WithCommits {
+		start.commit, start.err = s.readCommit(w)
+	}
+	return start
+}
+
+// scannedCommit is a commit record without writes, as a span sends it. It is valid while the Merkle
+// leaf of its key has the same sum, so no write has to invalidate it.
+type scannedCommit struct {
+	leaf   ring.LeafSum
+	record cas.Record
+}
+
+// readCommit returns the commit record of w.Part; see SpanPage.Commit. Reading it costs as much as
+// the seek, and it seldom changes, so the partition keeps the last one.
+func (s *Span) readCommit(w *Work) (cas.Record, error) {
+	leaf := ring.LeafOf(ring.KeyHash(w.Key))
+	root, sum := s.trees.settled(w.Part, leaf)
+	scanned := &s.trees.objects.parts[w.Part].scanned
+	if last := scanned.Load(); last != nil && root != UnknownRoot && last.leaf == sum {
+		return last.record, nil
 	}
 
-	err = s.objects.checkRead(&w, s.objects.scan(&w))
-	p.Entries = w.Result.Entries
-	p.More = w.Result.More
-	return p, err
+	if err := s.trees.objects.readOne(w); err != nil {
+		return cas.Record{}, err
+	}
+	commit, _ := cas.RecordOf(w.Result.Object)
+	writes, err := cas.DecodeCommit(commit.Value)
+	if err != nil || slices.ContainsFunc(writes, s.contains) {
+		return commit, nil // the coordinator reports a malformed record
+	}
+
+	// None of the writes is in the range, so only the floors of the record are sent.
+	floors, _, _ := floor.Cut(commit.Value)
+	commit.Value = floors.AppendTo(nil)
+	if len(writes) == 0 && root != UnknownRoot && s.trees.settledRoot(w.Part) == root {
+		scanned.Store(&scannedCommit{sum, commit})
+	}
+	return commit, nil
+}
+
+// readPage reads the entries of one partition. They are valid until the next call.
+func (s *Span) readPage(item SpanItem, start *spanStart, ranges *rangeIter) (SpanPage, error) {
+	if start.err != nil {
+		return SpanPage{}, start.err
+	}
+
+	w := &s.work
+	w.Kind, w.Part, w.Epoch = WorkScan, item.Part, item.Epoch
+	w.Limit, w.OmitsValues = s.MaxKeys-s.Keys, s.OmitsValues
+	w.Result.Entries, w.Result.More = w.Result.Entries[:0], false
+	objects := s.trees.objects
+	err := objects.checkRead(w, objects.scanWith(ranges.in(item.Part), w))
+	return SpanPage{Commit: start.commit, Entries: w.Result.Entries, More: w.Result.More}, err
+}
+
+// add adds a page to the result, and reports whether it fits. root is from before it was read.
+func (s *Span) add(part ring.Partition, p *SpanPage, root uint64) bool {
+	if p.More && len(s.Pages) == 0 { // one partition fills the page
+		return false
+	}
+	s.encoded = p.appendTo(s.encoded[:0])
+	if s.Bytes+len(s.encoded) > s.MaxBytes {
+		return false
+	}
+
+	// A page with a write that the root lacks would seem to be on every replica with that root.
+	if s.trees.settledRoot(part) != root {
+		root = UnknownRoot
+	}
+	s.Pages = append(s.Pages, EncodedPage{Data: s.mem.Copy(s.encoded), Root: root})
+	s.Bytes += len(s.encoded)
+	s.Keys += countLive(p.Entries)
+	return true
 }
 
 func (s *Span) contains(w cas.CommitEntry) bool {
@@ -133,25 +280,23 @@ func (s *Span) contains(w cas.CommitEntry) bool {
 // countLive returns the number of entries that have no deletion. A malformed one counts as live.
 func countLive(entries []Entry) (n int) {
 	for i := range entries {
-		if o, err := version.DecodeObject(entries[i].Object); err != nil || !HasDeletion(&o) {
+		var arena version.Arena
+		if o, err := arena.DecodeObject(entries[i].Object); err != nil || !HasDeletion(&o) {
 			n++
 		}
 	}
 	return n
 }
 
-// encode returns the encoding of p, which is never empty:
+// appendTo appends the encoding of p, which is never empty:
 //
 //	more u8 | commit position uvarint | commit value | ( key | object )*
-func (p *SpanPage) encode() []byte {
-	size := 8 + len(p.Commit.Value) // an estimate
-	for i := range p.Entries {
-		size += 4 + len(p.Entries[i].Key) + len(p.Entries[i].Object)
-	}
-	dst := make([]byte, 1, size)
+func (p *SpanPage) appendTo(dst []byte) []byte {
+	more := byte(0)
 	if p.More {
-		dst[0] = 1
+		more = 1
 	}
+	dst = append(dst, more)
 	dst = fields.AppendField(binary.AppendUvarint(dst, uint64(p.Commit.At)), p.Commit.Value)
 	for i := range p.Entries {
 		dst = fields.AppendField(fields.AppendField(dst, p.Entries[i].Key), p.Entries[i].Object)
@@ -159,11 +304,17 @@ func (p *SpanPage) encode() []byte {
 	return dst
 }
 
-// DecodeSpanPage is the inverse of Encode. The result aliases data.
+// DecodeSpanPage is the inverse of SpanPage.appendTo. The result aliases data.
 func DecodeSpanPage(data []byte) (p SpanPage, ok bool) {
 	d := fields.Decoder{Rest: data}
 	p.More = d.Byte() != 0
 	p.Commit = cas.Record{At: cas.At(d.Uvarint()), Value: d.Field()}
+
+	count := 0
+	for rest := d; rest.Reason == "" && len(rest.Rest) > 0 && len(rest.Field()) > 0; count++ {
+		rest.Field()
+	}
+	p.Entries = slices.Grow(p.Entries, count)
 	for d.Reason == "" && len(d.Rest) > 0 {
 		e := Entry{Key: d.Field(), Object: d.Field()}
 		if len(e.Key) == 0 {
@@ -174,29 +325,32 @@ func DecodeSpanPage(data []byte) (p SpanPage, ok bool) {
 	return p, d.Reason == ""
 }
 
-// EncodeSpanItems encodes items that are in ascending order:
+// SpanItems is the encoding of items in ascending order:
 //
 //	( partitions skipped uvarint | epoch uvarint | data )*
-func EncodeSpanItems(items []SpanItem) (dst []byte) {
-	var next ring.Partition
-	for _, item := range items {
-		dst = binary.AppendUvarint(dst, uint64(item.Part-next))
-		dst = fields.AppendField(binary.AppendUvarint(dst, item.Epoch), item.Data)
-		next = item.Part + 1
-	}
-	return dst
+type SpanItems struct {
+	Encoded []byte
+	next    ring.Partition
 }
 
-// DecodeSpanItems is the inverse of EncodeSpanItems. The result aliases data, and is nil if that is
-// malformed.
-func DecodeSpanItems(data []byte) (items []SpanItem) {
-	d := fields.Decoder{Rest: data}
-	for next := uint64(0); len(d.Rest) > 0; next++ {
-		next += min(d.Uvarint(), ring.Partitions)
-		items = append(items, SpanItem{ring.Partition(next), d.Uvarint(), d.Field()})
-		if d.Reason != "" || next >= ring.Partitions {
-			return nil
+// Add appends an item.
+func (s *SpanItems) Add(item SpanItem) {
+	s.Encoded = binary.AppendUvarint(s.Encoded, uint64(item.Part-s.next))
+	s.Encoded = fields.AppendField(binary.AppendUvarint(s.Encoded, item.Epoch), item.Data)
+	s.next = item.Part + 1
+}
+
+// DecodeSpanItems yields the items of SpanItems.Encoded, up to the first that is malformed. They
+// alias data.
+func DecodeSpanItems(data []byte) iter.Seq[SpanItem] {
+	return func(yield func(SpanItem) bool) {
+		d := fields.Decoder{Rest: data}
+		for next := uint64(0); len(d.Rest) > 0; next++ {
+			next += min(d.Uvarint(), ring.Partitions)
+			item := SpanItem{ring.Partition(next), d.Uvarint(), d.Field()}
+			if d.Reason != "" || next >= ring.Partitions || !yield(item) {
+				return
+			}
 		}
 	}
-	return items
 }
