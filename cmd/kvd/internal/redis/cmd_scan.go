@@ -164,7 +164,8 @@ func (s *session) tryScan(from *scanPosition, o *scanOptions, limit int) (found 
 
 	d := s.server
 	bytesRead := 0
-	next, err = d.scanner.scan(ctx, from, s.prefixOf(o), limit, func(key, value []byte) {
+	prefix, needsValues := s.prefixOf(o), o.kind != ""
+	next, err = d.scanner.scan(ctx, from, prefix, limit, needsValues, func(key, value []byte) {
 		key = key[len(d.prefix):]
 		if !o.allDatabases {
 			if !s.db.Contains(key) {
@@ -232,7 +233,7 @@ func countKeys(s *session, _ request) error {
 	ctx, cancel := context.WithTimeout(s.Context, scanTimeout)
 	defer cancel()
 	n := int64(0)
-	_, err := s.server.scanner.scan(ctx, &scanPosition{}, s.prefixOf(&scanOptions{}), 0,
+	_, err := s.server.scanner.scan(ctx, &scanPosition{}, s.prefixOf(&scanOptions{}), 0, false,
 		func(key, _ []byte) {
 			if s.db.Contains(key[len(s.server.prefix):]) {
 				n++

@@ -109,7 +109,8 @@ func (c *keyCounter) refresh(ctx context.Context, isFull bool) {
 func (c *keyCounter) scan(ctx context.Context, count *keyCount, isFull bool) error {
 	bytesRead := int64(0)
 	now := c.store.Now().UnixMilli()
-	o := client.ReadOptions{OmitDefaultTTL: true}
+	// The replicas read the values in any case, so a limited scan must know their size.
+	o := client.ReadOptions{OmitDefaultTTL: true, KeysOnly: isFull}
 	return c.store.ScanValues(ctx, c.prefix, frontend.PrefixEnd(c.prefix), 0, o,
 		func(key []byte, v client.Values) error {
 			bytesRead += int64(len(key) + len(v.All[0]) + countedKeyBytes)

@@ -46,9 +46,9 @@ func (s *scanner) isPartitioned(ctx context.Context) (bool, error) {
 
 // scan calls fn with up to limit keys (0: all) that have the prefix and follow from. It returns the
 // position to continue at, or nil after the last key. It omits companion keys, in which package
-// hashpages stores the parts of large collections.
+// hashpages stores the parts of large collections. Without withValues, the values may be empty.
 func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, limit int,
-	fn func(key, value []byte)) (next *scanPosition, err error) {
+	withValues bool, fn func(key, value []byte)) (next *scanPosition, err error) {
 	if len(prefix) > kv.MaxKeyBytes { // a cluster would send it to every partition in vain
 		return nil, nil
 	}
@@ -67,14 +67,21 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 	}
 
 	count := 0
+	companions := 0 // in a row
 	visit := func(key []byte, v client.Values) error {
 		visited.Add(1)
 		if hashpages.IsPart(key) {
+			// The store would count a companion key toward a limit.
+			if companions++; limit == 0 && companions < maxVisitedCompanions {
+				return nil
+			}
+			companions = 0
 			// Restart the scan after all companion keys of this hash tag.
 			from = positionAfter(bytes.Clone(key), isCluster)
 			from.after = lastCompanion(from.after)
 			return errCompanions
 		}
+		companions = 0
 		count++
 		if count == limit {
 			next = positionAfter(bytes.Clone(key), isCluster)
@@ -85,8 +92,9 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 
 	// Scan again from the new position whenever visit has met companion keys.
 	remaining := func() int { return max(limit-count, 0) }
+	o := client.ReadOptions{KeysOnly: !withValues}
 	for err = errCompanions; errors.Is(err, errCompanions); {
-		err = s.scanFrom(ctx, *from, prefix, isCluster, remaining, visit)
+		err = s.scanFrom(ctx, *from, prefix, isCluster, o, remaining, visit)
 	}
 	if err != nil && context.Cause(ctx) == budget.ErrExhausted {
 		err = budget.ErrExhausted
@@ -116,6 +124,10 @@ func (s *scanner) cancelIfStarved(ctx context.Context, cancel context.CancelCaus
 // hash may have far more of them than the number of keys that a client has asked for.
 var errCompanions = errors.New("companion keys follow")
 
+// maxVisitedCompanions is the number of consecutive companion keys after which a scan without a
+// limit skips the rest. That discards the pages that it has prefetched, which hold about as many.
+const maxVisitedCompanions = 4096
+
 // lastCompanion takes a companion key (a part, in the terms of package hashpages), and returns a
 // key that sorts after all companion keys with the same hash tag. Those continue after the tag with
 // 'h' and a hexadecimal ID, and 'g' follows all hexadecimal digits.
@@ -127,11 +139,11 @@ func lastCompanion(part []byte) []byte {
 // scanFrom visits the keys after from. remaining returns how many more keys are wanted, and is
 // always 0 for a scan without a limit.
 func (s *scanner) scanFrom(ctx context.Context, from scanPosition, prefix []byte, isCluster bool,
-	remaining func() int, visit func(key []byte, v client.Values) error) error {
+	o client.ReadOptions, remaining func() int,
+	visit func(key []byte, v client.Values) error) error {
 	limit := remaining()
 	lower := prefix
 	upper := frontend.PrefixEnd(prefix)
-	o := client.ReadOptions{}
 	if bytes.Compare(from.after, prefix) >= 0 {
 		lower = append(bytes.Clone(from.after), 0)
 	}
@@ -177,7 +189,7 @@ func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (
 	at = &scanPosition{part: c.partition()}
 	errFound := errors.New("found")
 	err = s.store.ScanPartitions(ctx, []ring.Partition{at.part}, prefix, frontend.PrefixEnd(prefix),
-		maxSearched, client.ReadOptions{}, func(key []byte, _ client.Values) error {
+		maxSearched, client.ReadOptions{KeysOnly: true}, func(key []byte, _ client.Values) error {
 			searched++
 			if cursorOf(&scanPosition{key, at.part}, isCluster) != c {
 				return nil
