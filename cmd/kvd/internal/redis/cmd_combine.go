@@ -63,16 +63,20 @@ const (
 // workload is what an operation reads or looks up.
 type workload struct{ members, bytes int64 }
 
+func (w workload) isTooLarge() bool {
+	return w.members > maxCombinedMembers || w.bytes > maxCombinedBytes
+}
+
 // admit checks the limits and reserves memory, before the command reads the members of any set.
 func (w workload) admit(c *call) error {
-	if w.members > maxCombinedMembers || w.bytes > maxCombinedBytes {
+	if w.isTooLarge() {
 		return errTooManyMembers
 	}
 	return c.reserveFor(w.members*computedBytes+w.bytes, 1)
 }
 
-// combineSets returns the result of the operation on the sets at keys.
-func (op operation) combineSets(c *call, keys [][]byte) ([]hashpages.Field, error) {
+// openSets returns the sets at keys. For an intersection, the smallest comes first.
+func (op operation) openSets(c *call, keys [][]byte) ([]hashpages.Hash, error) {
 	sets := make([]hashpages.Hash, len(keys))
 	for i, key := range keys {
 		var err error
@@ -86,13 +90,31 @@ func (op operation) combineSets(c *call, keys [][]byte) ([]hashpages.Field, erro
 		bySize := func(a, b hashpages.Hash) int { return cmp.Compare(a.Len(), b.Len()) }
 		slices.SortFunc(sets, bySize)
 	}
+	return sets, nil
+}
+
+// combineSets returns the result of the operation on the sets at keys.
+func (op operation) combineSets(c *call, keys [][]byte) ([]hashpages.Field, error) {
+	sets, err := op.openSets(c, keys)
+	if err != nil {
+		return nil, err
+	}
+	return op.combineOpened(c, sets)
+}
+
+func (op operation) combineOpened(c *call, sets []hashpages.Hash) ([]hashpages.Field, error) {
 	if err := op.workloadOf(sets).admit(c); err != nil {
 		return nil, err
 	}
 	if op == union {
 		return unite(sets)
 	}
-	return filter(sets[0], sets[1:], op == intersection)
+
+	members, err := sets[0].All(false)
+	if err != nil {
+		return nil, err
+	}
+	return filter(members, sets[1:], op == intersection)
 }
 
 // workloadOf counts all members for a union. The other operations look up the members of the first
@@ -126,11 +148,10 @@ func unite(sets []hashpages.Hash) (result []hashpages.Field, err error) {
 	return result, nil
 }
 
-// filter returns the members of first that are in all of the others if isInAll is set, and
-// otherwise those that are in none of them.
-func filter(first hashpages.Hash, others []hashpages.Hash, isInAll bool) ([]hashpages.Field,
-	error) {
-	members, err := first.All(false)
+// filter returns the members that are in all of the others if isInAll is set, and otherwise those
+// that are in none of them. It overwrites members.
+func filter(members []hashpages.Field, others []hashpages.Hash, isInAll bool) (
+	_ []hashpages.Field, err error) {
 	for i := 0; i < len(others) && len(members) > 0 && err == nil; i++ {
 		if others[i].Len() == 0 && !isInAll {
 			continue
@@ -200,9 +221,64 @@ func sinterCard(c *call) error {
 		}
 	}
 
-	members, err := intersection.combineSets(c, c.args[2:2+n])
-	c.Int(min(int64(len(members)), cmp.Or(limit, math.MaxInt64)))
+	sets, err := intersection.openSets(c, c.args[2:2+n])
+	if err != nil {
+		return err
+	}
+
+	count, err := countCommon(c, sets, cmp.Or(limit, math.MaxInt64))
+	c.Int(count)
 	return err
+}
+
+// countCommon returns the size of the intersection of sets, or limit if that is less. It looks up
+// the members of the first set in steps, which double so that few common members cost few round
+// trips.
+func countCommon(c *call, sets []hashpages.Hash, limit int64) (count int64, err error) {
+	first := &sets[0]
+	if limit >= first.Len() {
+		members, err := intersection.combineOpened(c, sets)
+		return int64(len(members)), err
+	}
+
+	var total workload
+	var unchecked []hashpages.Field // a scan returns whole pages
+	cursor, isScanned := uint64(0), false
+	for step := min(limit, maxCombinedMembers); count < limit; {
+		if len(unchecked) == 0 {
+			if isScanned {
+				break
+			}
+			if unchecked, cursor, err = first.Scan(cursor, int(step), false); err != nil {
+				return 0, err
+			}
+			isScanned = cursor == 0
+		}
+
+		// A step must not exceed the limits with members that the result may not need.
+		allowed := max((maxCombinedMembers-total.members)/int64(len(sets)), 1)
+		members := unchecked[:min(step, allowed, int64(len(unchecked)))]
+		unchecked = unchecked[len(members):]
+		step = min(2*step, maxCombinedMembers)
+
+		w := workload{members: int64(len(members) * len(sets))}
+		for _, m := range members {
+			w.bytes += int64(len(m.Name) * len(sets))
+		}
+		total = workload{total.members + w.members, total.bytes + w.bytes}
+		if total.isTooLarge() {
+			return 0, errTooManyMembers
+		}
+		if err := w.admit(c); err != nil {
+			return 0, err
+		}
+
+		if members, err = filter(members, sets[1:], true); err != nil {
+			return 0, err
+		}
+		count += int64(len(members))
+	}
+	return min(count, limit), nil
 }
 
 // input is an operand of an operation on sorted sets. The members of a set have the score 1.

@@ -202,6 +202,10 @@ func TestCombiningHugeSets(t *testing.T) {
 		SUNIONSTORE small huge huge => `+tooMany+`
 		SINTER huge huge => `+tooMany+`
 		ZUNIONSTORE small 2 huge huge => `+tooMany+`
+		SINTERCARD 2 huge huge => `+tooMany+`
+		SINTERCARD 2 huge huge LIMIT 129999 => `+tooMany+`
+		SINTERCARD 2 huge huge LIMIT 100000 => :100000
+		SINTERCARD 2 huge huge LIMIT 1 => :1
 		SINTER huge huge small => *["7"]
 		SDIFF small huge huge => *["x"]`)
 }
