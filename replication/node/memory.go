@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -58,6 +59,40 @@ func (n *Node) takeOver(l *budget.Lease, size int) bool {
 		return false
 	}
 	return true
+}
+
+const (
+	// entryBytes is the memory of one write of a batch, apart from its key and value: in the
+	// engine's batch, the memtable, the journal of changes, and the versions of its key.
+	entryBytes = 256
+	// requestCopies is how often the transport has reserved the size of a request.
+	requestCopies = 3
+)
+
+// reserveEntries reserves the memory for the writes of a batch whose encoding has the given size.
+// The transport knows only that size, and a write may take three bytes of it. The caller must close
+// the account, which is nil if the batch needs none.
+func (n *Node) reserveEntries(ctx context.Context, count, size int) (*budget.Account, error) {
+	m := n.options.Memory
+	if m == nil || count*entryBytes <= budget.SmallBytes {
+		return nil, nil
+	}
+
+	// Large requests get three quarters of the budget, of which idle connections use some.
+	available := m.Limit()/8*5 - int64(requestCopies*size)
+	if limit := max(available/entryBytes, wire.MaxBatchWrites); int64(count) > limit {
+		m.CountRefusal()
+		return nil, fmt.Errorf("%w: the batch has %d writes, but the node's memory limits one of "+
+			"this size to %d; send fewer at once, or raise --memory", wire.ErrTxnTooLarge, count,
+			limit)
+	}
+
+	account := m.NewAccount(nil)
+	if err := account.Reserve(ctx, int64(count)*entryBytes); err != nil {
+		account.Close()
+		return nil, err
+	}
+	return account, nil
 }
 
 // pageSlotBytes is the share of the budget for each page that a standalone node reads at a time. An

@@ -280,6 +280,12 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 
 // write applies a write, unless a write stall would delay it beyond its deadline.
 func (n *Node) write(ctx context.Context, r *wire.Request) error {
+	account, err := n.reserveEntries(ctx, r.CountWrites(), len(r.Ops))
+	if err != nil {
+		return err
+	}
+	defer account.Close()
+
 	n.Counters.Keys.NoteWrites(r)
 	return tooLate(n.store.Write(ctx, r))
 }

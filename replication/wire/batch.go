@@ -124,7 +124,7 @@ func (d *Decoder) batchHeader(o *Op) {
 
 // writes reads operations up to the end of the message.
 func (d *Decoder) writes(o *Op) {
-	if n := d.countWrites(); n > 1 {
+	if n := d.countWrites(MaxBatchWrites); n > 1 {
 		o.Others = make([]Write, 0, n-1)
 	}
 	for len(d.Rest) > 0 {
@@ -148,10 +148,10 @@ func (d *Decoder) write() (w Write) {
 	return w
 }
 
-// countWrites returns the number of operations that remain, up to the number that Op.add stores.
-// It does not advance d.
-func (d Decoder) countWrites() (n int) {
-	for ; len(d.Rest) > 0 && n <= MaxBatchWrites; n++ {
+// countWrites returns the number of operations that remain, or limit+1 if there are more than
+// limit. It does not advance d.
+func (d Decoder) countWrites(limit int) (n int) {
+	for ; len(d.Rest) > 0 && n <= limit; n++ {
 		if d.Byte() == opPut {
 			d.Field()
 		}

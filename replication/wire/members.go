@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"fmt"
 	"kvd/replication/fields"
 	"kvd/replication/ring"
 )
@@ -78,6 +79,10 @@ type MemberState struct {
 //	flags u8 (1: only plan the change) | field: a ring.Change as JSON, or empty
 const flagOnlyPlan = 1 << 0
 
+// MaxChangeBytes limits the JSON of a change, whose lists and maps take many times its size once
+// they are decoded. It fits the names of all members, and all settings.
+const MaxChangeBytes = 256 << 10
+
 func (o *Op) appendMembers(dst []byte) []byte {
 	flags := byte(0)
 	if o.OnlyPlan {
@@ -93,6 +98,9 @@ func (d *Decoder) members(o *Op) {
 	}
 	o.OnlyPlan = flags == flagOnlyPlan
 	o.Change = d.Field()
+	if len(o.Change) > MaxChangeBytes {
+		d.Fail(fmt.Sprintf("the change exceeds the limit of %d bytes", MaxChangeBytes))
+	}
 }
 
 // Changes reports whether the request may modify state. If the response to such a request is lost,

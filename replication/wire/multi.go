@@ -19,6 +19,9 @@ import (
 const (
 	// MaxMultiKeys limits the requests in a multi-key request, and the keys of a KindDigest.
 	MaxMultiKeys = 1024
+	// MaxMultiWrites limits the writes of all requests in a KindMultiWrite. They are in flight
+	// together, and each takes far more memory than its shortest encoding.
+	MaxMultiWrites = 1 << 15
 	// MaxMultiBytes limits the sum of the responses to the reads of a KindMultiRead.
 	MaxMultiBytes = 1 << 20
 	// maxMultiWriteBytes is the same limit for a KindMultiWrite. A write cannot be omitted, so its
@@ -29,7 +32,7 @@ const (
 var errResponseTooLarge = fmt.Errorf("%w: the response is too large", ErrInDoubt)
 
 // DecodeMulti returns the requests in a multi-key request. They alias msg. It checks only their
-// kinds, so that an invalid request fails alone when it is executed.
+// kinds and the number of writes, so that an invalid request fails alone when it is executed.
 func DecodeMulti(msg []byte) (requests [][]byte, err error) {
 	d := Decode(msg)
 	kind := Kind(d.Byte())
@@ -37,15 +40,35 @@ func DecodeMulti(msg []byte) (requests [][]byte, err error) {
 		d.Fail(unknownKind)
 	}
 	requests = d.fieldList()
+	writes := 0
 	for _, req := range requests {
 		if len(req) == 0 || !kind.carries(Kind(req[0])) {
 			d.Fail("it contains a request of the wrong kind")
+			break
 		}
+		writes += writesOf(req)
+	}
+	if writes > MaxMultiWrites {
+		d.Fail(fmt.Sprintf("it has more than %d writes; send fewer at once", MaxMultiWrites))
 	}
 	if d.Reason != "" {
 		return nil, &MessageError{Kind: kind, Reason: d.Reason}
 	}
 	return requests, nil
+}
+
+// writesOf returns how many writes decoding a request yields, without allocating them.
+func writesOf(req []byte) int {
+	d := Decode(req)
+	switch Kind(d.Byte()) {
+	case KindWrite:
+		return 1
+	case KindBatch:
+		d.Uvarint() // epoch
+		d.batchHeader(new(Op))
+		return d.countWrites(MaxBatchWrites)
+	}
+	return 0
 }
 
 // carries reports whether a multi-key request of kind k may contain a request of kind element.

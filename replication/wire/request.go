@@ -215,12 +215,12 @@ func DecodeRequest(msg []byte) (r Request, err error) {
 	case KindCheckpoint:
 		r.Dir = d.Field()
 		if len(r.Dir) > MaxPathBytes {
-			d.Fail("path too long")
+			d.Fail(fmt.Sprintf("path too long: the limit is %d bytes", MaxPathBytes))
 		}
 	case KindBackup:
 		r.URL = d.Field()
 		if len(r.URL) > MaxPathBytes {
-			d.Fail("URL too long")
+			d.Fail(fmt.Sprintf("URL too long: the limit is %d bytes", MaxPathBytes))
 		}
 		r.Moment = d.Uvarint()
 		r.TakeOver = len(d.Rest) > 0
@@ -274,6 +274,9 @@ func (r *Request) Fill(b Writes) {
 	}
 }
 
+// CountWrites returns the number of operations in an Apply, and 0 for any other request.
+func (r *Request) CountWrites() int { return Decode(r.Ops).countWrites(len(r.Ops)) }
+
 // fillBatch adds ops to b. DecodeRequest must have validated them.
 func fillBatch(b Writes, ops []byte) {
 	d := Decode(ops)
@@ -307,7 +310,7 @@ func (d *Decoder) Durability() kv.Durability {
 func (d *Decoder) operations() []byte {
 	all := d.Rest
 	if len(all) > MaxApplyBytes {
-		d.Fail("operations exceed the size limit")
+		d.Fail(fmt.Sprintf("operations exceed the size limit of %d bytes", MaxApplyBytes))
 	}
 
 	for len(d.Rest) > 0 {

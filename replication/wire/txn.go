@@ -81,10 +81,10 @@ func (e *CheckError) Unwrap() error { return ErrCondition }
 
 const (
 	// MaxTxnKeys limits the checks, the reads and the writes of a transaction in a cluster, each
-	// separately. maxStandaloneTxnKeys takes its place on a standalone node, and bounds the
+	// separately. MaxStandaloneTxnKeys takes its place on a standalone node, and bounds the
 	// decoders.
 	MaxTxnKeys           = 1 << 14
-	maxStandaloneTxnKeys = 1 << 16
+	MaxStandaloneTxnKeys = 1 << 16
 	// MaxTxnBytes limits [Txn.Size] in a cluster, where the writes must fit in one commit record.
 	MaxTxnBytes = 3 << 20
 	// MaxInvokeBytes limits the payload of a KindInvoke request.

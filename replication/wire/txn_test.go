@@ -66,7 +66,7 @@ func TestTxnLimits(t *testing.T) {
 		"two partitions": {&Txn{Reads: [][]byte{txnA, txnB}}, ErrCrossTag, nil},
 		"most keys":      {reads(MaxTxnKeys), nil, nil},
 		"many keys":      {reads(MaxTxnKeys + 1), ErrTxnTooLarge, nil},
-		"too many keys":  {reads(maxStandaloneTxnKeys + 1), ErrTxnTooLarge, ErrTxnTooLarge},
+		"too many keys":  {reads(MaxStandaloneTxnKeys + 1), ErrTxnTooLarge, ErrTxnTooLarge},
 		"many bytes": {&Txn{Checks: []Check{{Key: txnA, If: IfValue, Have: large}},
 			Writes: []TxnWrite{{Key: txnA, Value: large}}}, ErrTxnTooLarge, nil},
 		"written twice":   {&Txn{Writes: []TxnWrite{{Key: txnA}, {Key: txnA}}}, ErrBadRequest, ErrBadRequest},

@@ -2,6 +2,7 @@ package wire
 
 import (
 	"encoding/binary"
+	"fmt"
 	"slices"
 
 	"kvd/replication/fields"
@@ -95,11 +96,15 @@ func (d *Decoder) flag(bit byte) bool {
 // txnList reads the length of a list in a transaction or its result, and allocates the list.
 func txnList[T any](d *Decoder) []T {
 	n := d.Uvarint()
-	if n > min(uint64(len(d.Rest)), maxStandaloneTxnKeys) {
-		d.Fail("too many keys")
+	switch {
+	case n > MaxStandaloneTxnKeys:
+		d.Fail(fmt.Sprintf("too many keys: the limit is %d checks, reads and writes each",
+			MaxStandaloneTxnKeys))
 		return nil
-	}
-	if n == 0 {
+	case n > uint64(len(d.Rest)):
+		d.Fail("truncated")
+		return nil
+	case n == 0:
 		return nil
 	}
 	return make([]T, n)

@@ -3,7 +3,9 @@ package wire
 import (
 	"bytes"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
+	"fmt"
 
 	"kvd/replication/access"
 )
@@ -73,7 +75,11 @@ func DecodeUsersRequest(msg []byte) (r UsersRequest, err error) {
 
 	// Each element costs far more memory than its shortest encoding, so count them first.
 	if bytes.Count(msg, []byte(",")) > maxUsersElements {
-		return fail("too many elements; split the change")
+		return fail(fmt.Sprintf("more than %d fields and list elements; split the change",
+			maxUsersElements))
+	}
+	if hasLongList(msg[1:], access.MaxUsers) {
+		return fail(fmt.Sprintf("a list is longer than the limit of %d users", access.MaxUsers))
 	}
 
 	d := json.NewDecoder(bytes.NewReader(msg[1:]))
@@ -95,6 +101,20 @@ func DecodeUsersRequest(msg []byte) (r UsersRequest, err error) {
 
 // maxUsersElements bounds the fields and list elements of a UsersRequest.
 const maxUsersElements = 400_000
+
+// hasLongList reports whether a JSON text has an array of more than limit elements. It ignores what
+// follows a syntax error.
+func hasLongList(text []byte, limit int64) bool {
+	d := jsontext.NewDecoder(bytes.NewBuffer(text), json.DefaultOptionsV1())
+	for {
+		if _, err := d.ReadToken(); err != nil {
+			return false
+		}
+		if kind, length := d.StackIndex(d.StackDepth()); kind == '[' && length > limit {
+			return true
+		}
+	}
+}
 
 // AppendUsersError appends the response that reports err for a [KindUsers] request.
 func AppendUsersError(dst []byte, err error) []byte {

@@ -32,7 +32,7 @@ var statedLimits = map[string][]string{
 		"| Wait of `kvd checkpoint`, `compact` and `scrub` | {time cli.CompactTimeout} |",
 		"| Wait of `kvd backup` | {time nodebackup.Timeout} per node |",
 
-		"| {count wire.MaxTxnKeys} of each | {count wire.maxStandaloneTxnKeys} of each |",
+		"| {count wire.MaxTxnKeys} of each | {count wire.MaxStandaloneTxnKeys} of each |",
 		"| Keys and values in the request | {size wire.MaxTxnBytes} |",
 		"| Values that are read | {size cas.maxReadBytes} |",
 		"only overwritten | {size cas.maxFetchedBytes} | {size standalone.maxFetchedBytes},",
@@ -86,7 +86,6 @@ var statedLimits = map[string][]string{
 		"| Prefixes | {count access.MaxGrants} per user, of {size access.MaxPrefixBytes} each |",
 		"an overlap of at most {time access.maxOverlap} |",
 
-		"need more than {size rdb.maxRecordBytes} of memory",
 		"| Exports at a time | {count standalone.maxSnapshots}, and {count standalone.maxUserSnapshots} for one user |",
 		"is suspended or killed | {time standalone.leasePeriod} |",
 		"| Duration of an export | {time standalone.maxSnapshotAge} |",

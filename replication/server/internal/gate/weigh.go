@@ -14,6 +14,10 @@ const (
 	// A request with many short keys is decoded into structures that are much larger than the keys.
 	decodedFactor   = 16
 	maxDecodedBytes = 8 << 20
+	// jsonFactor is the same for the lists and maps of an administrative request, which is also
+	// encoded again and described in the audit log. Package wire limits their lengths.
+	jsonFactor   = 64
+	maxJSONBytes = 32 << 20
 )
 
 // User implements netquic.Weigher. Each user has a share of the memory budget, and the transport
@@ -36,6 +40,8 @@ func (c *conn) Weigh(kind byte, size int) int {
 	switch wire.Kind(kind) {
 	case wire.KindBatch, wire.KindTransact, wire.KindMultiRead, wire.KindMultiWrite:
 		n += min(decodedFactor*size, maxDecodedBytes)
+	case wire.KindMembers, wire.KindUsers:
+		n += min(jsonFactor*size, maxJSONBytes)
 	}
 	return n
 }
