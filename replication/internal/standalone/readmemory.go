@@ -22,9 +22,10 @@ const readCopies = 3
 // Reads under the commit lock reserve nothing, because they cannot wait. Only one of them runs at a
 // time, and its request has read the same key with a readMemory before it took the lock.
 type readMemory struct {
-	account *budget.Account
-	held    int64
-	caller  localtxn.ReadMemory // if not nil, it takes the place of account
+	account  *budget.Account
+	held     int64
+	reserved int64               // the part of held that is in account
+	caller   localtxn.ReadMemory // if not nil, it takes the place of account
 }
 
 // SetReadMemory makes the transaction reserve from m for reading large values. The caller can then
@@ -47,11 +48,26 @@ func (m *readMemory) cover(ctx context.Context, of *budget.Memory, n int64) erro
 	if m.account == nil {
 		m.account = of.NewAccount(nil)
 	}
-	if err := m.account.Reserve(ctx, n-m.held); err != nil {
+	if err := m.reserve(ctx, n-m.held); err != nil {
 		return err
 	}
+	m.reserved += n - m.held
 	m.held = n
 	return nil
+}
+
+// reserve waits for n more bytes, unless they do not fit beside what the caller itself holds, such
+// as the body of its request. The budget would take the caller's account for another client.
+func (m *readMemory) reserve(ctx context.Context, n int64) error {
+	if m.account.TryReserve(n) {
+		return nil
+	}
+	if l := budget.LeaseOf(ctx); l != nil {
+		if err := l.Refusal(int(m.reserved + n)); errors.Is(err, budget.ErrTooLarge) {
+			return err
+		}
+	}
+	return m.account.Reserve(ctx, n)
 }
 
 func (m *readMemory) release() { m.account.Close() }

@@ -282,11 +282,19 @@ func IsValueField(name string) bool {
 	return field == fieldValue || field == fieldValueBase64
 }
 
+// maxWordBytes limits the name of a field, a time and a number, with room for escapes. Longer text
+// is not parsed, because the parsers copy it, and quote it in their errors.
+const maxWordBytes = 200
+
 // pairFields holds the fields of a JSON record. An absent field is nil.
 type pairFields [len(fieldNames)][]byte
 
 // set stores one member, given as raw JSON.
 func (p *pairFields) set(name, raw []byte) error {
+	if len(name) > maxWordBytes {
+		return fmt.Errorf("unknown field %s: a name has at most %d bytes",
+			display.Abbreviate(name[1:]), maxWordBytes)
+	}
 	text, err := Unquote(name)
 	if err != nil {
 		return err
@@ -371,6 +379,9 @@ func (p *pairFields) end() (time.Time, error) { return ParseExpires(p[fieldExpir
 func ParseExpires(text []byte) (time.Time, error) {
 	if text == nil {
 		return time.Time{}, nil
+	}
+	if len(text) > maxWordBytes {
+		return time.Time{}, errors.New(notTime(text))
 	}
 	t, err := parseTime(string(text))
 	if err != nil || t.UnixMilli() > wire.MaxExpires {

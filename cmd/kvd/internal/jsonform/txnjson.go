@@ -12,6 +12,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
+	"kvd/replication/wire"
 )
 
 // ParseTxn parses the JSON form of a transaction:
@@ -26,8 +27,8 @@ func ParseTxn(text []byte) (t client.Txn, err error) {
 	if !utf8.Valid(text) {
 		return t, errors.New(NotText + "; put binary data in key_b64 or value_b64")
 	}
-	if err := json.Unmarshal(text, new(json.RawMessage)); err != nil {
-		return t, fmt.Errorf("invalid JSON: %w", err)
+	if !json.Valid(text) {
+		return t, fmt.Errorf("invalid JSON: %w", json.Unmarshal(text, new(json.RawMessage)))
 	}
 
 	d := json.NewDecoder(bytes.NewReader(text))
@@ -44,6 +45,9 @@ func ParseTxn(text []byte) (t client.Txn, err error) {
 	})
 	return t, err
 }
+
+// MaxTxnEntries is the largest number of checks, reads and writes that ParseTxn allocates.
+const MaxTxnEntries = 3 * wire.MaxStandaloneTxnKeys
 
 // The fields of the entries in a transaction.
 var (
@@ -90,6 +94,11 @@ func parseList[T any](d *json.Decoder, name string, fields []string,
 	}
 
 	for d.More() {
+		if len(list) == wire.MaxStandaloneTxnKeys {
+			return nil, fmt.Errorf("%w: it has more than %d %s", client.ErrTxnTooLarge, len(list),
+				name)
+		}
+
 		var e txnEntry
 		var item T
 		err = eachField(d, fields, func(name string) error { return e.set(d, name) })
@@ -118,6 +127,9 @@ func (e *txnEntry) set(d *json.Decoder, name string) error {
 	}
 	if slices.Contains(fieldNames[:], name) {
 		return e.pairFields.set([]byte(`"`+name+`"`), raw)
+	}
+	if len(raw) > maxWordBytes {
+		return fmt.Errorf("%s is longer than %d bytes", name, maxWordBytes)
 	}
 	if e.scalars == nil {
 		e.scalars = map[string]string{}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"strconv"
+	"strings"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/budget"
@@ -23,8 +24,25 @@ type statusError struct {
 
 func (e *statusError) Error() string { return e.text }
 
+// Limits on how much of a request its error repeats: in each piece that it quotes, and in total.
+const maxQuotedBytes, maxErrorBytes = 200, 2 << 10
+
+// refuse returns an error with a status. A string among args may be any part of the request, and is
+// shortened before it is formatted, so that the advice after it is not cut off.
 func refuse(status int, format string, args ...any) error {
+	for i, arg := range args {
+		if text, ok := arg.(string); ok {
+			args[i] = shorten(text, maxQuotedBytes)
+		}
+	}
 	return &statusError{status, fmt.Sprintf(format, args...)}
+}
+
+func shorten(text string, limit int) string {
+	if len(text) <= limit {
+		return text
+	}
+	return strings.ToValidUTF8(text[:limit], "") + "..."
 }
 
 // badRequest returns an error with status 400.
@@ -109,7 +127,9 @@ type failure struct {
 	Error string `json:"error"`
 }
 
-func failureOf(err error) failure { return failure{frontend.ErrorText(err)} }
+func failureOf(err error) failure {
+	return failure{shorten(frontend.ErrorText(err), maxErrorBytes)}
+}
 
 func fail(w http.ResponseWriter, err error) {
 	if there, ok := errors.AsType[*client.ConditionError](err); ok {

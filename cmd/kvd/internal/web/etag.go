@@ -80,15 +80,15 @@ func matchOf(r *http.Request) (m match, err error) {
 		return m, nil
 	}
 
-	tags := listOf(r, "If-Match")
-	if len(tags) == 1 && bareTag(tags[0]) == "*" {
-		return match{when: client.IfPresent, isCondition: true}, nil
-	}
-
-	for _, tag := range tags {
+	count, last := 0, ""
+	for tag := range listOf(r, "If-Match") {
+		count, last = count+1, tag
 		if version, err := strconv.ParseUint(originalTag(tag), 10, 64); err == nil {
 			m.versions = append(m.versions, version)
 		}
+	}
+	if count == 1 && bareTag(last) == "*" {
+		return match{when: client.IfPresent, isCondition: true}, nil
 	}
 
 	if len(m.versions) > 0 { // other tags cannot match a versioned key
@@ -99,8 +99,8 @@ func matchOf(r *http.Request) (m match, err error) {
 		return m, nil
 	}
 
-	if len(tags) == 1 {
-		m.context, err = base64.RawURLEncoding.DecodeString(originalTag(tags[0]))
+	if count == 1 {
+		m.context, err = base64.RawURLEncoding.DecodeString(originalTag(last))
 	}
 
 	if err != nil || len(m.context) == 0 {
@@ -114,12 +114,12 @@ func matchOf(r *http.Request) (m match, err error) {
 // isListed reports whether a conditional header lists the tag or *. An empty tag matches only *.
 func isListed(r *http.Request, header, tag string) bool {
 	tag = bareTag(tag)
-	return slices.ContainsFunc(listOf(r, header), func(listed string) bool {
-		if listed == "*" {
+	for listed := range listOf(r, header) {
+		if listed == "*" || (tag != "" && (bareTag(listed) == tag || originalTag(listed) == tag)) {
 			return true
 		}
-		return tag != "" && (bareTag(listed) == tag || originalTag(listed) == tag)
-	})
+	}
+	return false
 }
 
 // proxySuffix is what a proxy that compresses a response appends to its ETag. "-br" is recognised

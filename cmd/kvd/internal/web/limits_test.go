@@ -169,3 +169,33 @@ func TestLargeHeadersLeaveMemoryForRequests(t *testing.T) {
 		t.Errorf("%+v", m)
 	}
 }
+
+func TestBracesInValuesAreNotChargedAsEntries(t *testing.T) {
+	document := strings.Repeat(`{\"name\":\"text\"}`, 1000)
+	if n := maxEntries([]byte(`{"writes":[{"key":"k","value":"` + document + `"}]}`)); n > 2 {
+		t.Errorf("%d entries", n)
+	}
+	if n := maxEntries([]byte(`{"reads":[` + strings.Repeat(`{"key":"\\"},`, 1000))); n < 1000 {
+		t.Errorf("%d entries for keys that end in a backslash", n)
+	}
+}
+
+func TestErrorsQuoteOnlyShortPiecesOfARequest(t *testing.T) {
+	d, _ := testServer(Options{})
+	c := connect(d, "")
+	long := strings.Repeat("x", 100_000)
+	for _, s := range []sample{
+		{method: "POST", target: "/v1/txn", header: asJSON, body: `{"` + long + `":[]}`},
+		{method: "POST", target: "/v1/txn", header: asJSON, body: `{"writes":[{"ttl":"` + long + `"}]}`},
+		{method: "GET", target: "/v1/kv?" + long},
+		{method: "GET", target: "/v1/kv?limit=" + long},
+		{method: "GET", target: "/v1/kv/k?r=" + long},
+		{method: "PUT", target: "/v1/kv/k?ttl=" + long},
+		{method: "PUT", target: "/v1/kv/k", header: "Content-Encoding: " + long},
+		{method: "GET", target: "/" + long},
+	} {
+		if w := c.do(s); w.Code < 400 || w.Body.Len() > 2*maxErrorBytes {
+			t.Errorf("%.30s %.30s: status %d with %d bytes", s.target, s.body, w.Code, w.Body.Len())
+		}
+	}
+}

@@ -90,7 +90,8 @@ func (b *reservedBuffer) grow(n int) error {
 		return nil
 	}
 	size := max(len(b.bytes)+n, min(2*cap(b.bytes), b.limit))
-	if err := b.account.Reserve(b.ctx, b.cost(size)-b.cost(cap(b.bytes))); err != nil {
+	held := b.cost(cap(b.bytes))
+	if err := b.account.Extend(b.ctx, held, b.cost(size)-held); err != nil {
 		return err
 	}
 	b.bytes = append(make([]byte, 0, size), b.bytes...)
@@ -107,7 +108,7 @@ func (b *reservedBuffer) Write(p []byte) (int, error) {
 
 // readBody reads the whole request body, which must not exceed limit bytes.
 func (h handler) readBody(w http.ResponseWriter, r *http.Request, limit int64) ([]byte, error) {
-	for _, coding := range listOf(r, "Content-Encoding") {
+	for coding := range listOf(r, "Content-Encoding") {
 		if !strings.EqualFold(coding, "identity") { // readers would get the encoded bytes
 			w.Header().Set("Accept-Encoding", "identity")
 			return nil, refuse(http.StatusUnsupportedMediaType, "Content-Encoding %s is not "+
@@ -173,12 +174,22 @@ func (h handler) readAll(r *http.Request, from io.Reader, limit int) ([]byte, er
 
 // reserveParsed reserves the memory for parsing a body of JSON objects.
 func (h handler) reserveParsed(r *http.Request, body []byte, objects, objectBytes int) error {
-	return h.account.Reserve(r.Context(), int64(len(body)+objects*objectBytes))
+	return h.account.Extend(r.Context(), bodyCost(cap(body)), int64(len(body)+objects*objectBytes))
 }
 
 // maxObjects returns an upper bound of the number of valid objects in a body.
 func maxObjects(body []byte) int {
 	return min(bytes.Count(body, []byte("{")), len(body)/minObjectText)
+}
+
+// maxEntries is maxObjects for a transaction. The key of an entry is a string, and so is its name,
+// whereas the quotes within a value are escaped. The braces within values thus count little.
+func maxEntries(body []byte) int {
+	const quotesPerEntry = 4
+	// A string may end in an escaped backslash, so some of the quotes after one do end a string.
+	quotes := bytes.Count(body, []byte(`"`)) - bytes.Count(body, []byte(`\"`)) +
+		bytes.Count(body, []byte(`\\"`))
+	return min(maxObjects(body), quotes/quotesPerEntry, jsonform.MaxTxnEntries)
 }
 
 // maxLines is maxObjects for JSON Lines. It does not count the braces within values.

@@ -2,6 +2,7 @@ package web
 
 import (
 	"cmp"
+	"iter"
 	"net/http"
 	"net/url"
 	"slices"
@@ -38,14 +39,17 @@ func (h handler) parameters(r *http.Request) (url.Values, error) {
 }
 
 // listOf returns the elements of a header that is a comma-separated list, from all of its lines.
-func listOf(r *http.Request, name string) (elements []string) {
-	for element := range strings.SplitSeq(strings.Join(r.Header.Values(name), ","), ",") {
-		element = strings.TrimSpace(element)
-		if element != "" {
-			elements = append(elements, element)
+// A slice of them could take many times the memory that the header has reserved.
+func listOf(r *http.Request, name string) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		for _, line := range r.Header.Values(name) {
+			for element := range strings.SplitSeq(line, ",") {
+				if element = strings.TrimSpace(element); element != "" && !yield(element) {
+					return
+				}
+			}
 		}
 	}
-	return elements
 }
 
 // switchOf parses a Boolean parameter, which is true if it is present without a value, and false if

@@ -18,11 +18,14 @@ func (h handler) transact(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	if err := h.reserveParsed(r, body, maxObjects(body), parsedEntryBytes); err != nil {
+	if err := h.reserveParsed(r, body, maxEntries(body), parsedEntryBytes); err != nil {
 		return err
 	}
 
 	txn, err := jsonform.ParseTxn(body)
+	if errors.Is(err, client.ErrTxnTooLarge) {
+		return err
+	}
 	if err != nil {
 		return badRequest("invalid transaction: %v; nothing was written", err)
 	}
