@@ -6,6 +6,7 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"runtime/debug"
 	"sync"
 
 	"github.com/spf13/cobra"
@@ -13,6 +14,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/formats"
 	"kvd/lsm"
+	"kvd/lsm/procs"
 	"kvd/replication/client"
 )
 
@@ -116,6 +118,10 @@ func (o *ImportOptions) setSource(args []string, jsonl string) error {
 
 // runImport opens the source and the store, imports, and prints the report.
 func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
+	// A long line or a large collection takes much of a small container's memory. By default, the
+	// garbage collector would let the heap grow to twice that. A lower GOMEMLIMIT stays in force.
+	debug.SetMemoryLimit(min(debug.SetMemoryLimit(-1), procs.MemoryLimit()/4*3))
+
 	source, total, err := openSource(ctx, env, o)
 	if err != nil {
 		return err

@@ -3,6 +3,7 @@ package formats
 import (
 	"bytes"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
@@ -117,9 +118,20 @@ func parseElement(raw []byte) (it Pair, err error) {
 		return parseRecord(raw)
 	}
 
-	var both []json.RawMessage
-	if err := json.Unmarshal(raw, &both); err != nil {
-		return it, err
+	// The elements are taken one by one, because there may be millions.
+	var both [][]byte
+	d := jsontext.NewDecoder(bytes.NewBuffer(raw), json.DefaultOptionsV1())
+	_, _ = d.ReadToken() // the bracket
+	for d.PeekKind() != ']' {
+		if len(both) == 2 {
+			return it, errors.New("expected [key, value], found an array with more than 2 elements")
+		}
+		element, err := d.ReadValue()
+		if err != nil {
+			return it, err
+		}
+		end := int(d.InputOffset()) // element is valid only until the next call
+		both = append(both, raw[end-len(element):end])
 	}
 	if len(both) != 2 {
 		return it, fmt.Errorf("expected [key, value], found an array with %s",

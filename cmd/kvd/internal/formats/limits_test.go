@@ -2,9 +2,13 @@ package formats
 
 import (
 	"bufio"
+	"bytes"
+	"runtime"
+	"slices"
 	"strings"
 	"testing"
 
+	"kvd/cmd/kvd/internal/redis/resp"
 	"kvd/cmd/kvprove/testform"
 )
 
@@ -45,5 +49,63 @@ func TestTableOptionsAreRefusedForJSON(t *testing.T) {
 		if !strings.HasPrefix(got, table[:3]+" = 1") {
 			t.Errorf("%q is a table: %s", table, got)
 		}
+	}
+}
+
+// allocated returns the bytes that fn allocates. No other test may run beside it.
+func allocated(fn func()) uint64 {
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	fn()
+	runtime.ReadMemStats(&after)
+	return after.TotalAlloc - before.TotalAlloc
+}
+
+func TestLongRecordIsSkippedWithoutDecodingItsElements(t *testing.T) {
+	testform.SkipRace(t, "one goroutine")
+	const count = 500_000
+	for _, c := range []struct{ name, content, want string }{
+		{"a.json", `[["a","1"],[` + strings.Repeat("1,", count) + `1],["b","2"]]`, "more than 2 elements"},
+		{"a.redis", "SET a 1\nSET k" + strings.Repeat(" v", count) + "\nSET b 2\n", "unexpected v v"},
+		{"a.jsonl", `{"key":"a","value":"1"}` + "\n{\"" + strings.Repeat("\x7f", 2*count) + `":""}` + "\n" +
+			`{"key":"b","value":"2"}`, "at most 200 bytes"},
+	} {
+		var got string
+		bytes := allocated(func() { got = readFile(t, c.name, c.content, Options{}) })
+		if !strings.HasPrefix(got, "a = 1\nb = 2\n") || !strings.Contains(got, c.want) || len(got) > 500 {
+			t.Errorf("%s: %.500s", c.name, got)
+		}
+		if bytes > 15*uint64(len(c.content)) {
+			t.Errorf("%s: %d bytes allocate %d", c.name, len(c.content), bytes)
+		}
+	}
+}
+
+// FuzzFirstWords checks that firstWords and resp.SplitWords agree on where words end.
+func FuzzFirstWords(f *testing.F) {
+	for _, start := range []string{`SET k v`, `SET "k\" \\" 'v\' w'`, `a'\\ b' "'" '"'`, "a\tb  c"} {
+		f.Add(start)
+	}
+	f.Fuzz(func(t *testing.T, start string) {
+		line := []byte(strings.Repeat(start+" ", maxWords) + strings.Repeat("v", windowBytes))
+		line = trimASCIISpace(line)
+		all, err := resp.SplitWords(line)
+		if err != nil {
+			return
+		}
+		first, err := resp.SplitWords(firstWords(line))
+		if err != nil || !slices.EqualFunc(first, all[:min(len(all), maxWords)], bytes.Equal) {
+			t.Errorf("%q: %.20q, %v", start, first, err)
+		}
+	})
+}
+
+func TestQuotesAfterManySpacesTakeLinearTime(t *testing.T) {
+	testform.SkipRace(t, "one goroutine")
+	t.Parallel()
+	value := strings.Repeat(" ", 2<<20) + "x" + strings.Repeat(`"`, 2<<20) // once took half an hour
+	rows := newRowReader(newText(bufio.NewReader(strings.NewReader(value))), ',', tableOptions{})
+	if err := rows.next(); err != nil || string(rows.fields[0]) != value {
+		t.Error(err)
 	}
 }

@@ -217,7 +217,7 @@ func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) 
 			wrong.reason += "; the rest of the file was not imported"
 			leaveOut(wrong)
 			return nil
-		case isPair && found:
+		case isPair && (found || (wrong.harmless && len(before) >= maxLeadingErrors)):
 			leaveOut(wrong)
 			continue
 		case isPair:

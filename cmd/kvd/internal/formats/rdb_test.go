@@ -116,7 +116,8 @@ func TestDumpRecords(t *testing.T) {
 		{"\xfe\x10" + kv, `"b/@kvd/db{16}/k"="v"`},
 		{"\xfe\x20" + kv, "k: kvd has only the databases 0 to 31 (database 32) true"},
 		{"\x01\x01l\x00", "l: the list is empty false"},
-		{"\x01\x01l\x01\x80\x00\x80\x00\x01" + strings.Repeat("v", 8<<20+1), "l: the list is too large true"},
+		{"\x01\x01l\x01\x80\x00\x80\x00\x01" + strings.Repeat("v", 8<<20+1),
+			"l: the list is too large: a key, value or element has at most 8 MiB true"},
 		{"\xf4\x01\x01\x00\xf8\x05\xf9\x05" + kv, `"b/k"="v"`}, // slot, idle time, frequency
 		{"\xf7\x01\x02\x01\x05\x01x\x00\x07\x01m\x01\x01\x07\x00",
 			"m: kvd does not support the type module value true"},
@@ -129,7 +130,8 @@ func TestDumpRecords(t *testing.T) {
 			`"b/k"="v"; a: kvd does not support the type array true`},
 		{template + "\x20\x01h\x07\x01v", hash},
 		{template + "\x1e\x01h\x0c\x0c\x00\x00\x00\x02\x00\x07\x01\x81v\x02\xff", hash},
-		{"\x00\x01k\x80\x00\x80\x00\x01" + strings.Repeat("v", 8<<20+1), "k: the string is too large true"},
+		{"\x00\x01k\x80\x00\x80\x00\x01" + strings.Repeat("v", 8<<20+1),
+			"k: the string is too large: a key, value or element has at most 8 MiB true"},
 	} {
 		records, want := c[0], c[1]
 		lines, _, err := readDump(bytes.NewReader(dumpOf(records)))

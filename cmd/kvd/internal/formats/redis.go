@@ -30,18 +30,53 @@ func (r *redisReader) next() (Pair, error) {
 	return it, nil
 }
 
+const (
+	// maxWords is above the five words of the longest command, so that an error can show others.
+	maxWords = 16
+	// maxCommandBytes is above what an error shows of the name of a command.
+	maxCommandBytes = 100
+)
+
+// firstWords cuts a long line after maxWords words, because each takes many times the memory of its
+// text. It only finds the spaces outside of quotes, and leaves all else to resp.SplitWords.
+func firstWords(line []byte) []byte {
+	if len(line) <= windowBytes {
+		return line
+	}
+
+	words := 0
+	var quote byte // the one that is open, or 0
+	for i := 0; i < len(line)-1; i++ {
+		switch b := line[i]; {
+		case b == '\\' && (quote == '"' || (quote == '\'' && line[i+1] == quote)):
+			i++ // the character that is escaped
+		case quote != 0 && b == quote:
+			quote = 0
+		case quote != 0: // spaces and other quotes are text here
+		case b == '"' || b == '\'':
+			quote = b
+		case !isASCIISpace(b) || isASCIISpace(line[i+1]): // no word begins at the next byte
+		case words == maxWords-1:
+			return line[:i]
+		default:
+			words++
+		}
+	}
+	return line
+}
+
 // parseSet returns the pair that the command in line would write at the time now.
 func parseSet(line []byte, now time.Time) (it Pair, err error) {
 	if !utf8.Valid(line) {
 		return it, errors.New(jsonform.NotText + `; write binary data as "\xff"`)
 	}
 
-	words, err := resp.SplitWords(line)
+	words, err := resp.SplitWords(firstWords(line))
 	if err != nil {
 		return it, err
 	}
 
-	command := strings.ToUpper(string(words[0]))
+	command := strings.ToUpper(string(words[0][:min(len(words[0]), maxCommandBytes)]))
 	option, hasTime := map[string]string{"SETEX": "EX", "PSETEX": "PX"}[command]
 	switch {
 	case command != "SET" && !hasTime:

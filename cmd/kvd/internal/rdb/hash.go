@@ -64,8 +64,8 @@ type template struct {
 	names [][]byte // nil if they were skipped, or are too large
 }
 
-// readTemplate reads a template. Its names are decoded only if keep is set. All templates together
-// have the memory of one record.
+// readTemplate reads a template. Its names are decoded only if keep is set. All templates
+// count toward the memory of each record.
 func (s *scanner) readTemplate(keep bool) {
 	id := s.length()
 	t := template{count: s.length()}
@@ -114,6 +114,7 @@ func (s *scanner) withTemplateNames(elements [][]byte) (fields [][]byte, _ error
 	case err != nil || !ok || t.count != uint64(len(values)):
 		return nil, errors.New("it matches no template")
 	case len(t.names) != len(values):
+		s.refuseRecord()
 		return nil, errNotAdmitted
 	}
 
