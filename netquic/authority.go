@@ -22,6 +22,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/lsm/smallfile"
 	"kvd/netquic/internal/pki"
 )
 
@@ -95,7 +96,7 @@ func (a *Authority) certs() []*x509.Certificate { return a.bundle.Load().Certs }
 // LoadAuthority reads one or more CA certificates, such as those at the [AuthorityPath] of a
 // certificate directory. It does not need a private key.
 func LoadAuthority(path string) (*Authority, error) {
-	b, err := os.ReadFile(path)
+	b, err := smallfile.Read(path)
 	if err != nil {
 		return nil, fmt.Errorf("read CA certificate: %w", err)
 	}

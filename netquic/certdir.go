@@ -16,6 +16,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/lsm/smallfile"
 	"kvd/netquic/internal/pki"
 )
 
@@ -189,7 +190,7 @@ func issueOwn(issuer, own, name string, current *Authority) error {
 
 	path := filepath.Join(own, AuthorityCertFile)
 	bundle := s.authority.certs()
-	if old, _ := os.ReadFile(path); !bytes.Equal(old, pki.EncodeCertificates(bundle...)) {
+	if old, _ := smallfile.Read(path); !bytes.Equal(old, pki.EncodeCertificates(bundle...)) {
 		if err := writeFile(path, pki.EncodeCertificates(bundle...), 0o644); err != nil {
 			return err
 		}

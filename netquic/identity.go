@@ -22,6 +22,7 @@ import (
 	"github.com/quic-go/quic-go"
 
 	"kvd/lsm/shellword"
+	"kvd/lsm/smallfile"
 	"kvd/netquic/internal/pki"
 )
 
@@ -166,7 +167,7 @@ func createKey(path, certPath string) (crypto.Signer, error) {
 
 // ensureCert reads the certificate of key at path, or creates it. It returns the DER encoding.
 func ensureCert(path string, key crypto.Signer) ([]byte, error) {
-	b, err := os.ReadFile(path)
+	b, err := smallfile.Read(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		der, err := selfSign(key)
 		if err != nil {
@@ -229,7 +230,7 @@ func parseChain(path string, b []byte) ([]*x509.Certificate, error) {
 }
 
 func readChain(path string) ([]*x509.Certificate, error) {
-	b, err := os.ReadFile(path)
+	b, err := smallfile.Read(path)
 	if err != nil {
 		return nil, fmt.Errorf("read certificate: %w", err)
 	}
@@ -247,7 +248,7 @@ func ReadPrivate(path string) ([]byte, error) {
 	if err := checkPrivateMode(path, info); err != nil {
 		return nil, err
 	}
-	b, err := os.ReadFile(path)
+	b, err := smallfile.Read(path)
 	if err != nil {
 		return nil, fmt.Errorf("read private file: %w", err)
 	}

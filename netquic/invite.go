@@ -15,6 +15,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/lsm/smallfile"
 	"kvd/netquic/internal/pki"
 )
 
@@ -298,7 +299,7 @@ func (i *Invitation) Unpack(dir string) error {
 	var missing []invitedFile
 	for _, f := range i.files() {
 		path := filepath.Join(dir, f.name)
-		b, err := os.ReadFile(path)
+		b, err := smallfile.Read(path)
 		if errors.Is(err, fs.ErrNotExist) {
 			missing = append(missing, f)
 			continue

@@ -17,6 +17,7 @@ import (
 	"sync"
 
 	"kvd/lsm/shellword"
+	"kvd/lsm/smallfile"
 )
 
 // Pin identifies a server by its public key. It is the SHA-256 hash of the certificate's
@@ -46,7 +47,7 @@ func ParsePin(s string) (p Pin, err error) {
 // ReadPin returns the pin of the certificate in a PEM file, such as CertFile of a server's
 // identity.
 func ReadPin(certPath string) (Pin, error) {
-	b, err := os.ReadFile(certPath)
+	b, err := smallfile.Read(certPath)
 	if err != nil {
 		return Pin{}, fmt.Errorf("read certificate: %w", err)
 	}
@@ -169,7 +170,7 @@ func Remember(file, addr string, p Pin) error {
 }
 
 func rememberLocked(file, addr string, p Pin) error {
-	text, err := os.ReadFile(file)
+	text, err := smallfile.Read(file)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("read known nodes file: %w", err)
 	}
@@ -200,7 +201,7 @@ func rememberLocked(file, addr string, p Pin) error {
 }
 
 func (v *verifier) lookup() (Pin, bool, error) {
-	b, err := os.ReadFile(v.file)
+	b, err := smallfile.Read(v.file)
 	if errors.Is(err, fs.ErrNotExist) {
 		return Pin{}, false, nil
 	}

@@ -16,6 +16,8 @@ import (
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/config"
 	"github.com/minio/minio-go/v7/pkg/s3utils"
+
+	"kvd/lsm/smallfile"
 )
 
 // environment is the AWS configuration of the process: its variables, and the files in which the
@@ -85,7 +87,7 @@ func (e environment) profileName() string { return cmp.Or(e.SharedConfigProfile,
 // loadProfile returns the profile, merged from both files. It is empty if they do not have it.
 func (e environment) loadProfile() (config.SharedConfig, error) {
 	for _, path := range slices.Concat(e.credentialsFiles, e.configFiles) {
-		text, _ := os.ReadFile(path) // checkReadable reports the error where it matters
+		text, _ := smallfile.Read(path) // checkReadable reports the error where it matters
 		if err := checkSyntax(string(text)); err != nil {
 			return config.SharedConfig{}, fmt.Errorf("cannot parse %s: %w", path, err)
 		}
@@ -157,7 +159,7 @@ func isAbsent(err error) bool {
 // checkReadable refuses a file that exists but cannot be read. The SDK takes it for an empty one.
 func (e environment) checkReadable() error {
 	for _, path := range slices.Concat(e.credentialsFiles, e.configFiles) {
-		if _, err := os.ReadFile(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if _, err := smallfile.Read(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}

@@ -24,6 +24,8 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/sts"
 	"github.com/aws/smithy-go/logging"
 	"github.com/aws/smithy-go/middleware"
+
+	"kvd/lsm/smallfile"
 )
 
 // providerClients configures how the SDK talks to providers of credentials, such as the token
@@ -141,7 +143,7 @@ func (c *providerClients) configureContainer(o *endpointcreds.Options) {
 	o.AuthorizationToken = c.env.ContainerAuthorizationToken
 	if path := os.Getenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"); path != "" {
 		o.AuthorizationTokenProvider = endpointcreds.TokenProviderFunc(func() (string, error) {
-			token, err := os.ReadFile(path)
+			token, err := smallfile.Read(path)
 			return strings.TrimSpace(string(token)), err
 		})
 	}

@@ -10,12 +10,12 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os"
 	"strings"
 	"time"
 
 	"github.com/minio/minio-go/v7"
 
+	"kvd/lsm/smallfile"
 	"kvd/lsm/tier/s3/internal/network"
 )
 
@@ -37,7 +37,7 @@ func newTransport(caFile string) (*http.Transport, error) {
 		return t, nil
 	}
 
-	certificates, err := os.ReadFile(caFile)
+	certificates, err := smallfile.Read(caFile)
 	if err != nil {
 		return nil, fmt.Errorf("read the CA bundle of the object store: %w", err)
 	}

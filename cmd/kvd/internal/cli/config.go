@@ -9,9 +9,11 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/BurntSushi/toml"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"kvd/cmd/kvd/internal/flattoml"
+	"kvd/lsm/smallfile"
 )
 
 // SettingAnnotation marks a flag as a setting, which can also come from the environment or the
@@ -146,22 +148,16 @@ func SettingNames(cmd *cobra.Command) []string {
 // maxConfigBytes limits the size of the configuration file. All settings fit in a few lines.
 const maxConfigBytes = 1 << 20
 
+// maxQuotedBytes limits how much of an unknown key an error repeats.
+const maxQuotedBytes = 100
+
 // readConfig reads a TOML file of settings. An unknown key is an error, so that a typo is noticed.
 func readConfig(path string, known []string) (map[string]string, error) {
 	if path == "" {
 		return nil, nil
 	}
 
-	info, err := os.Stat(path)
-	if err != nil {
-		return nil, fmt.Errorf("config file: %w", err)
-	}
-	if info.Size() > maxConfigBytes {
-		return nil, fmt.Errorf("config file %s: size of %d bytes exceeds the limit of %d", path,
-			info.Size(), maxConfigBytes)
-	}
-
-	text, err := os.ReadFile(path)
+	text, err := smallfile.ReadAtMost(path, maxConfigBytes)
 	if err != nil {
 		return nil, fmt.Errorf("config file: %w", err)
 	}
@@ -171,19 +167,14 @@ func readConfig(path string, known []string) (map[string]string, error) {
 // parseConfig parses the text of a configuration file.
 func parseConfig(path, text string, known []string) (map[string]string, error) {
 	var raw map[string]any
-	_, err := toml.Decode(text, &raw)
-	// The parser's message quotes the line, which may have a secret.
-	if e, ok := errors.AsType[toml.ParseError](err); ok {
-		return nil, fmt.Errorf(`config file %s: line %d is not valid TOML; write each setting `+
-			`once, as name = "value"`, path, e.Position.Line)
-	}
-	if err != nil {
+	if err := flattoml.Decode([]byte(text), &raw); err != nil {
 		return nil, fmt.Errorf("config file %s: %w", path, err)
 	}
 
 	values := make(map[string]string, len(raw))
 	for key, v := range raw {
 		if !slices.Contains(known, key) {
+			key = key[:min(len(key), maxQuotedBytes)]
 			return nil, fmt.Errorf("config file %s: unknown key %q%s", path, key,
 				didYouMean(key, known))
 		}

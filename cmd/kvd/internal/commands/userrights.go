@@ -115,18 +115,33 @@ func makeGrantsJSON(grants []access.Grant) []grantJSON {
 	return all
 }
 
+// Limits of the input of kvd user add --from, whose entries are decoded as a whole. An entry with
+// all grants, and with every byte of their prefixes escaped, has 800 KB.
+const (
+	maxUserEntryBytes = 1 << 20
+	maxUserFileBytes  = 32 << 20
+)
+
 // readUsers parses a sequence of userJSON objects. It is strict, because a misspelled or missing
 // prefix would otherwise grant rights on all keys.
 func readUsers(r io.Reader) (users []access.User, err error) {
-	d := json.NewDecoder(r)
+	entry := &io.LimitedReader{R: r}
+	d := json.NewDecoder(entry)
 	d.DisallowUnknownFields()
 	for {
 		// A user gets a token unless the entry says otherwise.
 		j := userJSON{HasToken: true}
-		if err := d.Decode(&j); errors.Is(err, io.EOF) {
+		entry.N = maxUserEntryBytes
+		switch err := d.Decode(&j); {
+		case err != nil && entry.N == 0:
+			return nil, fmt.Errorf("entry %d exceeds the limit of %d bytes", len(users)+1,
+				maxUserEntryBytes)
+		case errors.Is(err, io.EOF):
 			return users, nil
-		} else if err != nil {
-			return nil, fmt.Errorf("entry %d: %w", len(users)+1, err)
+		case err != nil:
+			return nil, fmt.Errorf("entry %d: %.200w", len(users)+1, err)
+		case d.InputOffset() > maxUserFileBytes:
+			return nil, fmt.Errorf("the input exceeds the limit of %d bytes", maxUserFileBytes)
 		}
 
 		u := access.User{Name: j.Name, Admin: j.Admin, HasToken: j.HasToken}

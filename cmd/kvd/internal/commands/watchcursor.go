@@ -13,6 +13,7 @@ import (
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/cmd/kvd/internal/service"
+	"kvd/lsm/smallfile"
 	"kvd/replication/client"
 )
 
@@ -42,7 +43,7 @@ func (f *cursorFile) load() error {
 		return cli.Usagef("--cursor-file: %s is not a regular file", f.name)
 	}
 
-	text, err := os.ReadFile(f.name)
+	text, err := smallfile.Read(f.name)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}

@@ -5,6 +5,8 @@ import (
 	"io/fs"
 	"os"
 	"strings"
+
+	"kvd/lsm/smallfile"
 )
 
 // ReadEnvironment returns the variables that systemd takes from the environment file at path. A
@@ -15,7 +17,7 @@ func ReadEnvironment(path string) (map[string]string, error) {
 	if errors.Is(err, fs.ErrNotExist) || (err == nil && info.Size() == 0) {
 		return nil, nil
 	}
-	b, err := os.ReadFile(path)
+	b, err := smallfile.Read(path)
 	return parseEnvironment(string(b)), err
 }
 

@@ -14,7 +14,9 @@ import (
 
 	"github.com/BurntSushi/toml"
 
+	"kvd/cmd/kvd/internal/flattoml"
 	"kvd/cmd/kvd/internal/platform"
+	"kvd/lsm/smallfile"
 	"kvd/lsm/vfs"
 )
 
@@ -48,7 +50,7 @@ func UpdateConfig(path string, settings map[string]string) error {
 		return err
 	}
 	info, statErr := os.Stat(path)
-	old, err := os.ReadFile(path)
+	old, err := smallfile.Read(path)
 	if err = errors.Join(statErr, err); err != nil {
 		return err
 	}
@@ -65,7 +67,7 @@ func UpdateConfig(path string, settings map[string]string) error {
 func WithSettings(text string, settings map[string]string) (string, error) {
 	want := map[string]any{}
 	got := map[string]any{}
-	if _, err := toml.Decode(text, &want); err != nil {
+	if err := flattoml.Decode([]byte(text), &want); err != nil {
 		return "", err
 	}
 

@@ -9,7 +9,9 @@ import (
 	"github.com/BurntSushi/toml"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/flattoml"
 	"kvd/cmd/kvd/internal/service"
+	"kvd/lsm/smallfile"
 	"kvd/netquic"
 )
 
@@ -37,7 +39,7 @@ func packCredentials(dir, name string, addrs []string) ([]byte, error) {
 	}
 	c := credentials{Name: name, Addrs: addrs}
 	for file, content := range c.files() {
-		b, err := os.ReadFile(filepath.Join(dir, file))
+		b, err := smallfile.Read(filepath.Join(dir, file))
 		if err != nil {
 			return nil, err
 		}
@@ -80,7 +82,7 @@ var errNotCredentials = errors.New("not a credentials file, or corrupt or trunca
 
 func parseCredentials(b []byte) (*credentials, error) {
 	var c credentials
-	if toml.Unmarshal(b, &c) != nil {
+	if flattoml.Decode(b, &c) != nil {
 		return nil, errNotCredentials
 	}
 

@@ -20,6 +20,7 @@ import (
 	"kvd/cmd/kvd/internal/daemon"
 	"kvd/cmd/kvd/internal/service"
 	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm/smallfile"
 	"kvd/netquic"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -236,7 +237,7 @@ func (m *machine) joinSettings(o joinOptions, invitation *netquic.Invitation, di
 
 // certifiedAddresses returns the IP addresses in a certificate.
 func certifiedAddresses(path string) (hosts []string, err error) {
-	b, err := os.ReadFile(path)
+	b, err := smallfile.Read(path)
 	if err != nil {
 		return nil, err
 	}
