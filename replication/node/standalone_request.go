@@ -272,7 +272,11 @@ func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, no
 func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 	var change ring.Change
 	op, err := wire.DecodeOp(req)
-	if err == nil && len(op.Change) > 0 {
+	if err != nil {
+		n.Counters.Malformed.Add(1)
+		return wire.AppendError(dst, err)
+	}
+	if len(op.Change) > 0 {
 		err = json.Unmarshal(op.Change, &change)
 	}
 

@@ -234,9 +234,13 @@ func (d *Decoder) failure(s Status) error {
 	case StatusNotFound:
 		return kv.ErrNotFound
 	case StatusKeySize:
-		return &kv.KeySizeError{Bytes: d.size()}
+		size := d.size()
+		return &kv.KeySizeError{Bytes: size,
+			Max: exceededLimit(size, MaxObjectKeyBytes, kv.MaxKeyBytes)}
 	case StatusValueSize:
-		return &kv.ValueSizeError{Bytes: d.size()}
+		size := d.size()
+		return &kv.ValueSizeError{Bytes: size,
+			Max: exceededLimit(size, MaxObjectValueBytes, kv.MaxValueBytes)}
 	case StatusBatchSize:
 		return &kv.BatchSizeError{Bytes: d.size()}
 	case StatusCorrupt:
@@ -283,4 +287,13 @@ func (d *Decoder) size() int {
 func (d *Decoder) varint() int64 {
 	u := d.Uvarint()
 	return int64(u>>1) ^ -int64(u&1)
+}
+
+// exceededLimit returns the Max of a size error, which its response lacks. Only a cluster refuses a
+// size that the engine accepts. 0 stands for the limit of the engine.
+func exceededLimit(size, ofCluster, ofEngine int) int {
+	if size > ofCluster && size <= ofEngine {
+		return ofCluster
+	}
+	return 0
 }
