@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/redis/resp"
 	"kvd/lsm"
 	"kvd/lsm/budget"
 	"kvd/lsm/kv"
@@ -42,7 +43,6 @@ const (
 	errOverflow    replyError = "ERR increment or decrement would overflow"
 	errNoAuth      replyError = "NOAUTH Authentication required."
 	errWrongPass   replyError = "WRONGPASS invalid username-password pair or user is disabled."
-	errTooLarge    replyError = "ERR request or reply too large: send or request less data"
 	errManyClients replyError = "ERR max number of clients reached"
 
 	errNoSuchScript replyError = "NOSCRIPT No matching script. Please use EVAL."
@@ -61,6 +61,13 @@ const (
 
 	onePartitionAdvice = "select one of the databases 16 to 31, each of which is on one partition"
 )
+
+// transactionLimits are what a command, a MULTI or a script exceeds if it gets errTooLarge.
+var transactionLimits = fmt.Sprintf("the limits are %d MiB of replies or values, and %d MiB of "+
+	"data to search or decode", resp.MaxBytes>>20, maxWorkBytes>>20)
+
+var errTooLarge = replyError("ERR request or reply too large: send or request less data; " +
+	transactionLimits)
 
 // The error codes after which clients retry a command. They are sent only if nothing was executed.
 const (
@@ -138,6 +145,9 @@ func formatError(err error) string {
 	}
 	if _, ok := errors.AsType[*kv.BatchSizeError](err); ok {
 		return string(errTooLarge)
+	}
+	if errors.Is(err, frontend.ErrTooLarge) {
+		return "ERR " + messageOf(err) + "; " + transactionLimits
 	}
 	if errors.Is(err, frontend.ErrSeveralKeys) {
 		return "CROSSSLOT " + messageOf(err) + "; instead of using hash tags, you can " +
