@@ -29,8 +29,11 @@ func buildTree(built *table, members []collection.Member) {
 func (t *tree) linksTo(members []collection.Member) []link {
 	links := make([]link, len(members))
 	for i, m := range members {
-		p, at := t.find(t.nameOf(m.Name))
-		links[i] = link{score: m.Score, name: p.entries[at].name, count: 1}
+		links[i] = link{score: m.Score, name: item{data: m.Name, size: len(m.Name)}, count: 1}
+		if len(m.Name) > maxInlineBytes { // the link shares the blob of the entry
+			p, at := t.find(t.nameOf(m.Name))
+			links[i].name = p.entries[at].name
+		}
 	}
 	return links
 }
