@@ -17,6 +17,9 @@
 // TestSmallestNode checks the same on a node with 128 MiB, with single values of 8 MiB and then 16
 // clients with values of 2 MiB.
 //
+// TestRequestLimits sends the largest legal input of each limit of a request, and one beyond it.
+// That must be refused within a second, name the limit, and leave the node serving.
+//
 // TestIdlePools fills a node with idle connections, which must all be served when they become
 // active at once.
 //
