@@ -226,6 +226,21 @@ func TestImportAndExportKeepALargeSortedSet(t *testing.T) {
 	})
 }
 
+func TestImportAndExportKeepTheOrderOfALargeList(t *testing.T) {
+	testform.Slow(t)
+	eachHashStore(t, func(t *testing.T, s hashStore) {
+		elements := make([][]byte, 3000)
+		for i := range elements {
+			elements[i] = fmt.Appendf(nil, "%0*d", 500+i%7*100, i*i%1000)
+		}
+		line := lineOf(t, []byte("atomic/l"), collection.EncodeList(elements), time.Time{})
+		s.run(0, ImportCommand, line, "--jsonl", "-")
+		if out, _ := s.run(0, ExportCommand, "", "--jsonl", "-"); out != line {
+			t.Errorf("the export is %.100s", out)
+		}
+	})
+}
+
 func TestExportOfHashAboveTheValueLimit(t *testing.T) {
 	testform.Slow(t)
 	if testing.Short() {
