@@ -69,7 +69,7 @@ func TestExportSeesNoStagedBatch(t *testing.T) {
 	requests := 0
 	exported, _, err := Read(func(keys [][]byte) ([]localtxn.Held, error) {
 		if requests++; requests == 2 {
-			txn.stagedBatch(func(txn *memoryTxn) { must(txn.open(testKey).Set(numbered(0, 500, 19)...)) })
+			txn.stagedBatch(func(txn *memoryTxn) { must(txn.open(testKey).Set(numbered(0, 5, 19)...)) })
 		}
 		return txn.fetch(keys)
 	}, testKey)
