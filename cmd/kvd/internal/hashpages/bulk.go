@@ -63,6 +63,19 @@ func Single(kind Kind, fields []Field, maxBytes int) (value []byte, ok bool) {
 	return encodeSingle(kind, fields), true
 }
 
+// SingleLen returns the number of fields that FieldsOf would return, without allocating them.
+func SingleLen(value []byte) (n int) {
+	content, ok := cutHeader(value)
+	if kind := KindOf(value); kind == SortedKind || kind == ListKind {
+		n, _ = collection.Len(content)
+		return n
+	}
+	for ; ok && len(content) > 0; n++ {
+		_, content, ok = cutField(content)
+	}
+	return n / 2
+}
+
 // FieldsOf returns the fields of a collection that is stored as a single value. ok is false for a
 // root, and for a value that lacks the header of a Kind.
 func FieldsOf(value []byte) (fields []Field, ok bool) {

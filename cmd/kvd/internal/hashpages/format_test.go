@@ -13,7 +13,7 @@ func FuzzDecodeSingle(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if fields, err := decodeSingle(b); err == nil {
 			again, ok := FieldsOf(encodeSingle(HashKind, fields))
-			if !ok || !reflect.DeepEqual(again, fields) {
+			if !ok || !reflect.DeepEqual(again, fields) || SingleLen(encodeSingle(HashKind, fields)) != len(fields) {
 				t.Errorf("%q becomes %q", fields, again)
 			}
 		}
