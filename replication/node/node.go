@@ -301,6 +301,9 @@ func tooLate(err error) error {
 // iterFunc returns an iterator over the pairs in [lower, upper), in the direction of a scan.
 type iterFunc = func(lower, upper []byte) *standalone.PairIter
 
+// maxPageReadBytes limits the values that one page reads, and so its time, even if it omits them.
+const maxPageReadBytes = 4 * wire.MaxPageBytes
+
 // readPage appends one page of a scan, read from a single snapshot. For a cluster request, op
 // selects the page format of that protocol; op is nil for a KindScan. isFull reports that the page
 // has ended at its limit of bytes, rather than at its limit of entries or at the end of the range.
@@ -319,14 +322,16 @@ func (n *Node) readPage(ctx context.Context, newIter iterFunc, r *wire.Request, 
 	it := newIter(EngineBound(r.Lower), EngineBound(r.Upper))
 	var next []byte
 	start := len(dst)
+	read := 0 // of values, which the response may omit
 	for it.Next() {
 		size := len(it.Key())
 		if !r.KeysOnly {
 			size += it.ValueBytes()
+			read += it.ValueBytes()
 		}
 
 		used := len(dst) - start
-		if entries == 0 || (used > 0 && used+size > maxBytes) {
+		if entries == 0 || (used > 0 && (used+size > maxBytes || read > maxPageReadBytes)) {
 			next = it.Key()
 			break
 		}

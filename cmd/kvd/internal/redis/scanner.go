@@ -68,11 +68,12 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 
 	count := 0
 	companions := 0 // in a row
+	// The store would count a companion key toward a limit.
+	passesCompanions := limit == 0 && !withValues && isCluster && s.omitsValues(ctx)
 	visit := func(key []byte, v client.Values) error {
 		visited.Add(1)
 		if hashpages.IsPart(key) {
-			// The store would count a companion key toward a limit.
-			if companions++; limit == 0 && companions < maxVisitedCompanions {
+			if companions++; passesCompanions && companions < maxVisitedCompanions {
 				return nil
 			}
 			companions = 0
@@ -100,6 +101,13 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 		err = budget.ErrExhausted
 	}
 	return next, err
+}
+
+// omitsValues reports whether the replicas of a cluster can send keys without their values. Only
+// then is passing companion keys cheaper than a restart of the scan after them.
+func (s *scanner) omitsValues(ctx context.Context) bool {
+	r, err := s.store.Ring(ctx)
+	return err == nil && ring.HasNewFeatures(r.Level)
 }
 
 // cancelIfStarved ends a scan that makes no progress while the node refuses requests for lack of
