@@ -66,7 +66,7 @@ func (s *Store) grows(key, object []byte) bool {
 func (t *Txn) checkFreeSpace(key, value []byte) {
 	if t.hasRead && replica.MayRewrite(t.s.db.Disk()) {
 		at := len(t.buf)
-		old := t.Get(key)
+		old := t.read(key) // unlike Get, it never replaces the buffer
 		t.buf = t.buf[:at]
 		if old.Version > 0 && len(value) <= len(old.Value) {
 			return

@@ -44,6 +44,7 @@ func testFullDisk(t *testing.T, f *frontEnds, sweeper hashpages.Sweeper, disk *v
 	c.redis(fields...)
 	c.redis("hset", "hash", "a", "1", "b", "2")
 	c.redis(strings.Fields("mset a 1 b 1 c 1 d 1 e 1 f 1 {t}1 1 {t}2 1")...)
+	c.redis("set", "{t}large", strings.Repeat("v", 1_500_000))
 	used, _, _ := disk.Usage("/db")
 	disk.SetCapacity(used + 24<<20)
 	filler := make([]byte, 100<<10)
@@ -66,6 +67,13 @@ func testFullDisk(t *testing.T, f *frontEnds, sweeper hashpages.Sweeper, disk *v
 		if r.text != want || !strings.HasPrefix(before.text, "MISCONF") || !strings.HasPrefix(after.text, "MISCONF") {
 			t.Errorf("%s: %q between %.20q and %.20q", line, r.text, before.text, after.text)
 		}
+	}
+	// The check for free space panicked after a large read.
+	if r := c.redis("copy", "{t}large", "{t}copy"); !strings.HasPrefix(r.text, "MISCONF") {
+		t.Errorf("COPY: %.100q", r.text)
+	}
+	if r := c.redis("rename", "{t}large", "{t}renamed"); !strings.HasPrefix(r.text, "MISCONF") {
+		t.Errorf("RENAME: %.100q", r.text)
 	}
 	m.send("set new 0 0 1\r\n1\r\ndelete e\r\nflush_all\r\n")
 	set, del, flush := m.readLine(), m.readLine(), m.readLine()
