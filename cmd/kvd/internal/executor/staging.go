@@ -67,9 +67,14 @@ func (t *snapshot) stage(meter *memory.Meter) error {
 	return nil
 }
 
+// canCommit reports whether a cluster can commit the transaction, if necessary with staging.
+func (t *txn) canCommit() bool {
+	return t.fits() || (t.HasNewFeatures() && len(t.planStaging()) > 0)
+}
+
 // planStaging returns the collections that have parts to stage, or none if the rest of the
 // transaction would still be too large.
-func (t *snapshot) planStaging() (collections []*stagedCollection) {
+func (t *txn) planStaging() (collections []*stagedCollection) {
 	byID := map[hashpages.ID]*stagedCollection{}
 	for _, k := range t.checked {
 		if s := hashpages.NewStaging(t, k.key, k.was.Value); s != nil && k.isWritten {

@@ -89,6 +89,20 @@ func TestBatchFitsIntoAMillionElements(t *testing.T) {
 	}
 }
 
+// The simulation that precedes a MULTI on several hash tags refused the batch.
+func TestBatchFitsInAMultiOnSeveralTags(t *testing.T) {
+	testform.Slow(t)
+	testform.SkipRace(t, "too slow")
+	const stored, added = 300_000, 5000
+	b := batchKinds[0]
+	synctest.Test(t, func(t *testing.T) {
+		c := startCluster(t, 1, 1, noFaults)
+		b.load(c, stored)
+		line, _ := b.batch(rand.New(rand.NewPCG(1, 1)).Perm(stored), added)
+		c.process(0).dial(viaRedis).expect(t, fmt.Sprint(line, "; INCR other => ", added, " 1"))
+	})
+}
+
 // One transaction of a batch fails, whether or not it has been applied. The pages of the others must stay invisible,
 // also after later batches.
 func TestInterruptedBatchHasNoEffect(t *testing.T) {
