@@ -24,8 +24,4 @@ type Status struct {
 	Cluster       *wire.Ring        `json:"cluster,omitempty"` // members only; no Owners
 	Health        *stats.NodeHealth `json:"health,omitempty"`  // members only
 	Keys          *stats.KeyFigures `json:"keys,omitempty"`    // nil if none is hot or large
-
-	// StandaloneLevel is the feature level of a standalone node; see ring.Features. Version 1.2
-	// omits it.
-	StandaloneLevel uint64 `json:"standalone_feature_level,omitempty"`
 }

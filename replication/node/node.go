@@ -405,7 +405,6 @@ func (n *Node) Status() replication.Status {
 
 	if n.store != nil {
 		s.Engine.Disk.Refused += n.store.DiskRefusals()
-		s.StandaloneLevel = n.store.Level()
 	}
 	if s.Engine.State != "healthy" {
 		// Released commands match the state, including this prefix, to choose their advice.

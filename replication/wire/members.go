@@ -17,6 +17,8 @@ type ClusterMembers struct {
 	Paused     bool          `json:"paused"`   // rebalancing is paused
 	Replicas   int           `json:"replicas"` // target replication factor
 	Members    []MemberState `json:"members"`  // by ID
+	// Level is the feature level, also of a standalone node. Version 1.2 omits it.
+	Level uint64 `json:"level,omitempty"`
 	// Plan is the plan of the requested change. It is nil if no change was requested.
 	Plan     *ring.Plan    `json:"plan,omitempty"`
 	Progress ring.Progress `json:"progress"`

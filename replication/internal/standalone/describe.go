@@ -31,7 +31,7 @@ func (s *Store) Members(withBound bool) (wire.ClusterMembers, error) {
 		self.State = "converting"
 	}
 	rules, err := s.Rules()
-	return wire.ClusterMembers{Replicas: 1, Members: []wire.MemberState{self},
+	return wire.ClusterMembers{Replicas: 1, Level: s.level, Members: []wire.MemberState{self},
 		Buckets: rules.String(), Settings: s.Settings(), Standalone: true,
 		LegacyLayout: !s.isObjects}, err
 }

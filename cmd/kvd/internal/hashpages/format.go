@@ -482,6 +482,16 @@ func OwnerKeyOf(key, value []byte) []byte {
 	return nil
 }
 
+// NeedsNewFeatures reports whether a pair is a root or a part that version 1.2 cannot read; see
+// ring.HasNewFeatures.
+func NeedsNewFeatures(key, value []byte) bool {
+	if IsPart(key) {
+		return bytes.HasPrefix(value, []byte(stagedMark))
+	}
+	r, err := decodeRoot(value)
+	return err == nil && (r.kind == ListKind || r.hasMarkers)
+}
+
 // IsPart reports whether key has exactly the form of the key of an owner record, a page or a blob.
 // Listings omit such keys. No command rejects them, because older versions accepted every key, and
 // because the random ID keeps clients from naming a part by accident.

@@ -2,6 +2,7 @@ package mirror
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,6 +19,30 @@ import (
 // parts; see listNewParts in tags.go.
 var errNoParts = errors.New("it is a large Redis collection; give the mirror's users their " +
 	"rights on the whole bucket, and restart the mirror")
+
+var errTargetLevel = errors.New("it is stored in a format that needs feature level 11; upgrade " +
+	"the target, and remove its --max-feature-level")
+
+// refuseUnreadable fails the tasks whose roots or parts the side could not read. The mirror retries
+// them, and writes nothing of their hash tags meanwhile.
+func (s side) refuseUnreadable(ctx context.Context, tasks []*task) {
+	tasks = filter(tasks, func(t *task) bool {
+		return len(t.source.All) == 1 && hashpages.NeedsNewFeatures(t.key, t.source.All[0])
+	})
+	if len(tasks) == 0 {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
+	defer cancel()
+	m, err := s.MembersOrSelf(ctx, nil, false)
+	if err == nil && !ring.HasNewFeatures(m.Level) {
+		err = errTargetLevel
+	}
+	for _, t := range tasks {
+		t.err = cmp.Or(t.err, err)
+	}
+}
 
 // collections relates the stored parts of large Redis collections to their roots; see package
 // hashpages. The mirror copies parts unchanged, as keys of the root's hash tag.

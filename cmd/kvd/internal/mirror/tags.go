@@ -73,6 +73,7 @@ func (c *tagCopier) hold(ctx context.Context, tasks []*task) {
 	complete := filter(tasks, func(t *task) bool { return t.tag != "" && t.source != nil })
 	c.collections.learn(complete)
 	parts := c.listNewParts(ctx, complete)
+	c.target.refuseUnreadable(ctx, complete)
 
 	for _, t := range complete {
 		if t.err == nil {

@@ -35,6 +35,8 @@ type site struct {
 	side
 	t    *testing.T
 	node atomic.Pointer[node.Node]
+	// isHeld makes recreate keep the feature level of version 1.2.
+	isHeld bool
 
 	latency  time.Duration // of the mirrors' requests
 	requests atomic.Int64  // of the mirrors
@@ -76,7 +78,11 @@ func (w *world) newSite(name string) *site {
 
 // recreate replaces the node with an empty one.
 func (s *site) recreate(prefix string) {
-	node := storetest.Node(s.t)
+	open := storetest.Node
+	if s.isHeld {
+		open = storetest.HeldNode
+	}
+	node := open(s.t)
 	ctx, stop := context.WithCancel(context.Background())
 	done := make(chan struct{})
 	go func() { node.PurgeExpired(ctx); close(done) }()

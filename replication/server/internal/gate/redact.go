@@ -62,7 +62,7 @@ func redactStatus(status map[string]any) {
 	for name, value := range status {
 		switch name {
 		case "version", "time", "uptime_seconds", "draining", "requests", "disk_free_bytes",
-			"transport", "cluster", "health", "standalone_feature_level":
+			"transport", "cluster", "health":
 			// Every user may see these fields.
 		case "engine", "backup":
 			status[name] = hideText(value)
@@ -115,7 +115,7 @@ func redactMembers(members map[string]any) {
 	for name := range members {
 		switch name {
 		case "turn", "epoch", "line", "paused", "replicas", "members", "progress", "waits",
-			"buckets", "standalone", "legacy_layout":
+			"buckets", "standalone", "legacy_layout", "level":
 			// Every user may see these fields.
 		default:
 			delete(members, name)
