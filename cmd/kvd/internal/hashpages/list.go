@@ -26,6 +26,7 @@ type List struct {
 	addedBytes    int
 	topChecksum   uint64 // of the tree as it was read
 	isTreeChanged bool
+	treeReads     int   // ranges of the tree that have been read
 	failure       error // of a change that may be incomplete
 }
 
@@ -142,8 +143,10 @@ func (l *List) Range(from, to int) ([][]byte, error) {
 	if l.estimateBytes(tree) > maxAllBytes {
 		return nil, ErrListTooLarge
 	}
-	if err := l.work(l.estimateBytes(tree)); err != nil {
-		return nil, err
+	if tree.len() > 0 && !l.tree.isSmall() { // a small one is decoded only once
+		if err := l.work(l.estimateBytes(tree)); err != nil {
+			return nil, err
+		}
 	}
 	if err := reserve(l.txn, (to-from)*elementBytes); err != nil {
 		return nil, err
@@ -151,6 +154,12 @@ func (l *List) Range(from, to int) ([][]byte, error) {
 
 	elements := append(make([][]byte, 0, to-from), l.head.all()[head.from:head.to]...)
 	err := l.walkTree(tree, Left, to-from, func(_ int, links []*link) (bool, error) {
+		const loopReads = 4
+		if l.treeReads++; l.treeReads > loopReads {
+			if err := l.tree.loadNeighbors(links); err != nil {
+				return false, err
+			}
+		}
 		found, err := l.tree.elementsOf(links)
 		elements = append(elements, found...)
 		return true, err
@@ -183,7 +192,7 @@ func (l *List) walkTree(r edit, from Side, step int,
 		if continues, err := visit(next.from, links); !continues || err != nil {
 			return err
 		}
-		if r.len() > 0 {
+		if r.len() > 0 && !l.tree.isSmall() {
 			l.tree.forgetLeaves()
 		}
 	}
@@ -361,9 +370,10 @@ func (l *List) RemoveEach(positions []int) error {
 // Removing a range takes time in proportion to it. If what remains is smaller, and fits in any
 // transaction, that is therefore written as a new list instead.
 func (l *List) Trim(from, to int) error {
-	_, kept, _ := l.divide(from, to)
-	isRewritten := l.tree != nil && l.failure == nil && kept.len() < int(l.tree.fields)/2 &&
-		l.estimateBytes(kept) <= collection.MaxBytes/2
+	isRewritten, err := l.isWorthRewriting(from, to)
+	if err != nil {
+		return err
+	}
 	if isRewritten {
 		l.isChanged = true
 		l.failure = l.convertToSingle(from, to)
@@ -374,4 +384,24 @@ func (l *List) Trim(from, to int) error {
 		return err
 	}
 	return l.Replace(0, from)
+}
+
+// isWorthRewriting reports whether the positions [from, to) are a small part of a large list.
+func (l *List) isWorthRewriting(from, to int) (bool, error) {
+	const maxBytes = collection.MaxBytes / 2
+	_, kept, _ := l.divide(from, to)
+	if l.tree == nil || l.failure != nil || kept.len() >= int(l.tree.fields)/2 ||
+		l.estimateBytes(kept) > maxBytes {
+		return false, l.failure
+	}
+
+	// These elements may be much larger than the average.
+	size := 0
+	err := l.walkTree(kept, Left, kept.len(), func(_ int, links []*link) (bool, error) {
+		for _, link := range links {
+			size += link.name.size
+		}
+		return size <= maxBytes, nil
+	})
+	return size <= maxBytes, err
 }

@@ -213,6 +213,47 @@ func TestEmptiedQueueLeavesNoParts(t *testing.T) {
 	}
 }
 
+func TestQueueOfLargeJobsLeavesNoParts(t *testing.T) {
+	for _, n := range []int{1, 5, 40} {
+		txn := withList(jobs(0, n, 100_000))
+		for txn.list().Len() > 0 {
+			txn.changeList(func(l *List) error { return l.Replace(0, min(8, l.Len())) })
+		}
+		if len(txn.data) > 0 {
+			t.Errorf("%d keys of %d jobs remain", len(txn.data), n)
+		}
+	}
+}
+
+// Each search read all leaves again, and each long element took a request.
+func TestLoopReadsAListOnce(t *testing.T) {
+	for _, size := range []int{36, 1100} {
+		txn := withList(jobs(0, 1_000_000/(size+2), size))
+		txn.peeks = 0
+		txn.changeList(func(l *List) error {
+			for i := range 900 {
+				must(l.Range(i, i+1))
+				if i%100 == 0 {
+					check(l.Find([]byte("absent"), Left, l.Len(), func(int) bool { return true }))
+				}
+			}
+			return nil
+		})
+		if txn.read.bytes > 1_200_000 || txn.peeks > 20 {
+			t.Errorf("elements of %d bytes: %d bytes in %d requests", size, txn.read.bytes, txn.peeks)
+		}
+	}
+}
+
+// The average size of an element made the remaining ones seem small.
+func TestTrimDoesNotRewriteLargeElements(t *testing.T) {
+	txn := withList(append(jobs(0, 4, 900_000), jobs(0, 10_000, 4)...))
+	txn.changeList(func(l *List) error { return l.Trim(0, 100) })
+	if txn.wrote.bytes > 100<<10 || txn.list().Len() != 100 {
+		t.Errorf("%d elements after writing %d bytes", txn.list().Len(), txn.wrote.bytes)
+	}
+}
+
 func TestTrimToFewElementsReadsOnlyThose(t *testing.T) {
 	all := jobs(0, 100_000, 36)
 	txn := withList(all)

@@ -30,9 +30,8 @@ const (
 	endElementBytes = 8
 )
 
-// maxDeletedTreeBytes is the size of the largest tree that a command deletes itself. The sweeper
-// deletes the others. It is slower, and could not keep up with a queue that is often emptied.
-const maxDeletedTreeBytes = 64 << 10
+// A list of at most fewElements gets no optional tree, whose keys would cost more than they save.
+const fewElements = 4
 
 func canPageLists(t frontend.Txn) bool { return frontend.IsAtomic(t) && frontend.HasNewFeatures(t) }
 
@@ -76,8 +75,8 @@ func (l *List) Save(expiry frontend.Expiry) error {
 		l.removed.flushTo(l.txn)
 		l.txn.Delete(l.removed.ownerKey)
 	}
-	prefersPages := l.bytes() > maxSingleListBytes && l.txn.Bytes() < maxConvertingTxnBytes &&
-		canPageLists(l.txn) && frontend.PrefersPages(l.txn)
+	prefersPages := l.bytes() > maxSingleListBytes && l.Len() > fewElements &&
+		l.txn.Bytes() < maxConvertingTxnBytes && canPageLists(l.txn) && frontend.PrefersPages(l.txn)
 	putList(l.txn, l.key, l.head.all(), expiry, prefersPages)
 	return nil
 }
@@ -118,7 +117,8 @@ func (l *List) convertToSingle(from, to int) error {
 
 // abandonTree removes all elements of the tree, and appends the tail to the head.
 func (l *List) abandonTree() error {
-	if l.tree.totalBytes <= maxDeletedTreeBytes {
+	// The sweeper is slow, and could not keep up with a queue that is often emptied.
+	if l.tree.isSmall() {
 		if err := l.tree.removeTree(); err != nil {
 			return err
 		}

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"slices"
 	"sort"
+
+	"kvd/cmd/kvd/internal/collection"
 )
 
 // This file has the operations on the tree of a large list, which holds all elements but those at
@@ -121,6 +123,33 @@ func (t *tree) removeElements(ranges ...edit) error {
 		t.dropElement(l)
 	}
 	return t.apply(ranges...)
+}
+
+// isSmall reports whether the nodes, without the blobs, take at most what a single value may. One
+// command can then afford to keep them all decoded, or to delete them with the blobs.
+func (t *tree) isSmall() bool {
+	return min(t.totalBytes, t.fields*maxInlineBytes) <= collection.MaxBytes
+}
+
+// loadNeighbors reads further blobs of the decoded leaves, if one of links is missing. A script
+// that loops over long elements would otherwise need a round trip for each.
+func (t *tree) loadNeighbors(links []*link) error {
+	isMissing := func(l *link) bool { return l.name.blob != 0 && t.blobs[l.name.blob] == nil }
+	if !slices.ContainsFunc(links, isMissing) {
+		return nil
+	}
+
+	var items []*item
+	free := maxPeekBytes / 4
+	for _, n := range t.nodes {
+		for i := 0; n.height == 0 && i < len(n.links); i++ {
+			if l := &n.links[i]; isMissing(l) && l.name.size <= free {
+				items = append(items, &l.name)
+				free -= l.name.size
+			}
+		}
+	}
+	return t.loadBlobs(items)
 }
 
 // removeTree makes the next flush delete all nodes and blobs.
