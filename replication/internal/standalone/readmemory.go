@@ -62,7 +62,9 @@ func (m *readMemory) reserve(ctx context.Context, n int64) error {
 	if m.account.TryReserve(n) {
 		return nil
 	}
-	if l := budget.LeaseOf(ctx); l != nil {
+	// Without values to write, the lease holds the responses to other requests, which are released.
+	hasWrites := m.held > m.reserved
+	if l := budget.LeaseOf(ctx); l != nil && hasWrites {
 		if err := l.Refusal(int(m.reserved + n)); errors.Is(err, budget.ErrTooLarge) {
 			return err
 		}
