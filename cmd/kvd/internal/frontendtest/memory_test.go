@@ -355,7 +355,7 @@ func TestScanWithoutMemoryIsRefusedPromptly(t *testing.T) {
 	testform.Slow(t)
 	onEachKindOfNode(t, func(t *testing.T, n limited) {
 		c := n.dial(viaRedis)
-		if r := c.redis("set", "k", large); r.text != "OK" {
+		if r := c.redis("set", large[:60<<10], large); r.text != "OK" { // a cluster counts keys without their values
 			t.Fatal(r.text)
 		}
 		defer n.exhaust(forAll)()

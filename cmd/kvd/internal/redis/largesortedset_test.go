@@ -171,7 +171,7 @@ func TestRefusedBatchNamesASizeThatWorks(t *testing.T) {
 				t.Fatalf("at %d members: %s", at, got)
 			}
 		}
-		if got := add(8000, 11_000); !strings.HasSuffix(got, fieldBatchAdvice) {
+		if got := add(8000, 15_000); !strings.HasSuffix(got, fieldBatchAdvice) {
 			t.Errorf("SADD: %s", got)
 		}
 		if got := c.addRanked("z", 0, 4000, 500); !strings.HasSuffix(got, memberBatchAdvice) {
