@@ -340,25 +340,44 @@ func (b *growthBench) run(f *frontEnds) {
 		b.load()
 		for j := range rows {
 			r := &rows[j]
-			r.once[i] = b.measure(r, 1)
-			r.repeated[i] = r.once[i]
-			if strings.ContainsAny(r.line, "[#") || strings.Contains(r.line, " $v") ||
-				strings.Contains(r.line, "$block") {
-				r.repeated[i] = b.measure(r, scale*usualRepeats)
+			b.measureRow(r, i)
+			// Allocations are counted for the whole process, whose memtables and files in memory grow in large steps.
+			// Those hit few runs, whereas the cost of a command recurs in each.
+			for extra := 0; scale > 1 && extra < 3 && len(b.excesses(r)) > 0; extra++ {
+				last := *r
+				b.measureRow(r, i)
+				r.once[i][0] = min(r.once[i][0], last.once[i][0])
+				r.repeated[i][0] = min(r.repeated[i][0], last.repeated[i][0])
 			}
 		}
 	}
 
-	// The factors lie between the growth that is allowed and the next worse one: 1, 10 and 100.
 	for _, r := range rows {
-		if r.growth == constant {
-			b.compare(r.line, "the data", r.once, 5, 1)
+		for _, excess := range b.excesses(&r) {
+			b.t.Error(excess)
 		}
-		b.compare(r.line, "the data and the arguments", r.repeated, 25, usualRepeats)
 	}
 }
 
-func (b *growthBench) compare(line, what string, w [2]work, factor, repeats float64) {
+// measureRow sets the results of a row at the current scale, which has the index i.
+func (b *growthBench) measureRow(r *growthRow, i int) {
+	r.once[i] = b.measure(r, 1)
+	r.repeated[i] = r.once[i]
+	if strings.ContainsAny(r.line, "[#") || strings.Contains(r.line, " $v") || strings.Contains(r.line, "$block") {
+		r.repeated[i] = b.measure(r, b.scale*usualRepeats)
+	}
+}
+
+// excesses describes the counts of a row that grow too fast. The factors lie between the growth that is allowed and
+// the next worse one: 1, 10 and 100.
+func (b *growthBench) excesses(r *growthRow) (found []string) {
+	if r.growth == constant {
+		found = b.compare(r.line, "the data", r.once, 5, 1)
+	}
+	return append(found, b.compare(r.line, "the data and the arguments", r.repeated, 25, usualRepeats)...)
+}
+
+func (b *growthBench) compare(line, what string, w [2]work, factor, repeats float64) (excesses []string) {
 	least := leastWork
 	least[2] = max(least[2], repeats) // keys that have been written since load are in no block
 	if isCluster := len(b.engines) > 1; isCluster {
@@ -369,9 +388,11 @@ func (b *growthBench) compare(line, what string, w [2]work, factor, repeats floa
 	}
 	for i, name := range workNames {
 		if w[1][i] > factor*max(w[0][i], least[i]) {
-			b.t.Errorf("%s: ten times %s take %.0f %s instead of %.0f", line, what, w[1][i], name, w[0][i])
+			excesses = append(excesses,
+				fmt.Sprintf("%s: ten times %s take %.0f %s instead of %.0f", line, what, w[1][i], name, w[0][i]))
 		}
 	}
+	return excesses
 }
 
 func TestNoCommandCostsMoreThanItsJob(t *testing.T) {
