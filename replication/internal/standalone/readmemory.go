@@ -26,6 +26,8 @@ type readMemory struct {
 	held     int64
 	reserved int64               // the part of held that is in account
 	caller   localtxn.ReadMemory // if not nil, it takes the place of account
+
+	isLargeRequest bool // the caller has reserved memory for the request itself
 }
 
 // SetReadMemory makes the transaction reserve from m for reading large values. The caller can then
@@ -62,9 +64,8 @@ func (m *readMemory) reserve(ctx context.Context, n int64) error {
 	if m.account.TryReserve(n) {
 		return nil
 	}
-	// Without values to write, the lease holds the responses to other requests, which are released.
-	hasWrites := m.held > m.reserved
-	if l := budget.LeaseOf(ctx); l != nil && hasWrites {
+	// The lease of a small request holds only responses to other requests, which will be released.
+	if l := budget.LeaseOf(ctx); l != nil && m.isLargeRequest {
 		if err := l.Refusal(int(m.reserved + n)); errors.Is(err, budget.ErrTooLarge) {
 			return err
 		}

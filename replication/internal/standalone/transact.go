@@ -57,6 +57,7 @@ const maxFetchedBytes = 256 << 20
 // prefetch reads the keys of a transaction into the cache before the lock is taken. It reserves
 // the memory for the values that the transaction returns, and for their copy in the response.
 func (s *Store) prefetch(ctx context.Context, m *readMemory, txn *wire.Txn) error {
+	m.isLargeRequest = txn.Size() > budget.FreeBytes
 	for i := range txn.Writes {
 		m.countWrite(txn.Writes[i].Value)
 	}
