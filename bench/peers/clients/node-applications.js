@@ -14,7 +14,7 @@ const listen = (app) => new Promise((done) => {
 });
 
 async function sessions() {
-  const { RedisStore } = require('connect-redis');
+  const { RedisStore } = await import('connect-redis');
   const stores = await Promise.all(urls.map(async (url) =>
     new RedisStore({ client: await connect(url), prefix: 'myapp:' })));
   const sites = await Promise.all(stores.map((store) => listen(express()
@@ -43,16 +43,16 @@ async function cache(name, a, b) {
 }
 
 async function caches() {
-  const { Keyv } = require('keyv');
-  const { default: KeyvRedis } = require('@keyv/redis');
-  const { createCache } = require('cache-manager');
+  const { Keyv } = await import('keyv');
+  const { default: KeyvRedis } = await import('@keyv/redis');
+  const { createCache } = await import('cache-manager');
   const keyv = (url) => new Keyv(new KeyvRedis(url));
   await cache('Keyv', keyv(urls[0]), keyv(urls[1]));
   await cache('cache-manager', ...urls.map((url) => createCache({ stores: [keyv(url)] })));
 }
 
 async function flexibleLimiter() {
-  const { RateLimiterRedis, RateLimiterRes } = require('rate-limiter-flexible');
+  const { RateLimiterRedis, RateLimiterRes } = await import('rate-limiter-flexible');
   const clients = {
     ioredis: (url) => ({ storeClient: new Redis(url) }),
     'node-redis': async (url) => ({ storeClient: await connect(url), useRedisPackage: true }),
@@ -71,8 +71,8 @@ async function flexibleLimiter() {
 }
 
 async function expressLimiter() {
-  const { rateLimit } = require('express-rate-limit');
-  const { RedisStore } = require('rate-limit-redis');
+  const { rateLimit } = await import('express-rate-limit');
+  const { RedisStore } = await import('rate-limit-redis');
   const sites = await Promise.all(urls.map(async (url) => {
     const client = await connect(url);
     const store = new RedisStore({ sendCommand: (...args) => client.sendCommand(args) });
@@ -85,7 +85,7 @@ async function expressLimiter() {
 }
 
 async function semaphores(where, addresses) {
-  const { Mutex, Semaphore, MultiSemaphore } = require('redis-semaphore');
+  const { Mutex, Semaphore, MultiSemaphore } = await import('redis-semaphore');
   const clients = addresses.map((url) => new Redis(url));
   const options = { acquireAttemptsLimit: 1, lockTimeout: 60000 };
   const kinds = [
