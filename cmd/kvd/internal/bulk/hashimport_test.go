@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/formats"
+	"kvd/cmd/kvd/internal/hashpages"
 )
 
 func TestImportFailsForPartsOfAHashWithoutItsRoot(t *testing.T) {
@@ -44,6 +46,40 @@ func TestImportJoinsAHashWhoseRootPrecedesItsParts(t *testing.T) {
 		"other/replaced": fieldMap(fields[:1])}
 	if got, _ := s.exported(); !maps.EqualFunc(got, want, maps.Equal) {
 		t.Errorf("the export has %q", slices.Sorted(maps.Keys(got)))
+	}
+}
+
+func TestPartsThatPrecedeTheirOwnerRecordAreBoundedByMemory(t *testing.T) {
+	var part formats.Pair
+	_ = hashpages.Pairs(hashpages.HashKind, []byte("h"), testFields(200, 100),
+		func(key, _ []byte) error {
+			if _, suffix, _ := hashpages.ParsePart(key); len(suffix) > 0 {
+				part.Key = slices.Clone(key)
+			}
+			return nil
+		})
+	part.Value = make([]byte, 8<<20) // all parts share it, so the test needs little memory
+	id, _, _ := hashpages.ParsePart(part.Key)
+	size := len(part.Key) + len(part.Value)
+
+	l := hashLoader{im: &Importer{}, hashes: map[hashpages.ID]*importedHash{},
+		early: map[hashpages.ID][]formats.Pair{}}
+	for range 2 { // the second round shows that the owner record has released the memory
+		for n := 1; formats.FitsInMemory(n, n*size); n++ {
+			if _, err := l.offer(t.Context(), part); err != nil {
+				t.Fatalf("part %d: %v", n, err)
+			}
+		}
+		want := fmt.Sprintf("at most %d MiB", len(l.early[id])*size>>20)
+		_, err := l.offer(t.Context(), part)
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Fatalf("a part beyond the memory gets %v, want %q", err, want)
+		}
+
+		if err := l.addOwner(t.Context(), id, formats.Pair{}); err != nil { // even a corrupt one
+			t.Fatal(err)
+		}
+		clear(l.hashes)
 	}
 }
 
