@@ -188,7 +188,16 @@ func notJSON(line []byte) error {
 	case at >= int64(len(line)):
 		return errors.New("invalid record: the line ends in the middle of an object")
 	}
-	return fmt.Errorf("invalid JSON at byte %d: %w", at, err)
+	return fmt.Errorf("invalid JSON at byte %d: %w", at, withDepthLimit(err))
+}
+
+// withDepthLimit adds the figure to the error of package json for nesting that is too deep. That
+// package exports neither the error nor its limit.
+func withDepthLimit(err error) error {
+	if strings.Contains(err.Error(), "exceeded max depth") {
+		return fmt.Errorf("%w: the limit is 10,000 levels", err)
+	}
+	return err
 }
 
 // nextMember splits the next member off the body of a valid object whose values so far were

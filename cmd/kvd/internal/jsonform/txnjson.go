@@ -28,7 +28,8 @@ func ParseTxn(text []byte) (t client.Txn, err error) {
 		return t, errors.New(NotText + "; put binary data in key_b64 or value_b64")
 	}
 	if !json.Valid(text) {
-		return t, fmt.Errorf("invalid JSON: %w", json.Unmarshal(text, new(json.RawMessage)))
+		err := json.Unmarshal(text, new(json.RawMessage))
+		return t, fmt.Errorf("invalid JSON: %w", withDepthLimit(err))
 	}
 
 	d := json.NewDecoder(bytes.NewReader(text))

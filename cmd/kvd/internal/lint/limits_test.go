@@ -66,11 +66,15 @@ var statedLimits = map[string][]string{
 		"returns at least {count redis.minScriptScan},",
 		"| Call depth; nesting of a reply | {count script.maxCallDepth} |",
 		"| Call depth; nesting of a reply | {count script.maxReplyDepth} |",
+		"| Values on the stack | {count script.maxStackSlots} |",
+		"{count script.maxFields} fields in one table constructor",
 		"| Text | {size script.maxTextBytes}, {count script.maxFunctions} functions, {count script.maxNesting} levels",
 		"| {count script.maxRunning} running, and any number waiting for up to {time script.maxMediumWait} |",
 		"| Slow scripts | {count script.maxRunning} running, and {count script.maxWaiting} waiting",
 
 		"| Key | {size memcached.maxKeyBytes} |",
+		"| Command line | {size memcached.maxLineBytes}; {size memcached.maxGetLineBytes} for",
+		"| Opaque token of a meta command | {size memcached.maxOpaqueBytes} |",
 		"| Before authentication | values of {size memcached.maxPasswordBytes},",
 
 		"({count web.defaultPageKeys} by default), or once it has reached {size web.maxPageBytes} |",

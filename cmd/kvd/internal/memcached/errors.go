@@ -3,6 +3,7 @@ package memcached
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 
 	"kvd/cmd/kvd/internal/frontend"
@@ -28,7 +29,7 @@ const (
 
 	errBadDelete replyError = "CLIENT_ERROR bad command line format.  Usage: delete <key> [noreply]"
 
-	errManyKeys      replyError = "CLIENT_ERROR too many keys in one command: request fewer keys"
+	errManyKeys      replyError = "CLIENT_ERROR too many keys in one command: the limit is 16,383"
 	errExptime       replyError = "CLIENT_ERROR invalid exptime argument"
 	errNoDelta       replyError = "CLIENT_ERROR invalid numeric delta argument"
 	errNoNumber      replyError = "CLIENT_ERROR cannot increment or decrement non-numeric value"
@@ -47,7 +48,7 @@ const (
 	errDuplicateFlag replyError = "CLIENT_ERROR duplicate flag"
 	errBadToken      replyError = "CLIENT_ERROR bad token in command line format"
 	errBadMode       replyError = "CLIENT_ERROR invalid mode for the M flag"
-	errLongOpaque    replyError = "CLIENT_ERROR opaque token too long"
+	errLongOpaque    replyError = "CLIENT_ERROR opaque token too long: the limit is 32 bytes"
 	errKeyEncoding   replyError = "CLIENT_ERROR error decoding key"
 	errBadPacket     replyError = "CLIENT_ERROR the lengths in the header do not fit the opcode"
 	errMechanism     replyError = "CLIENT_ERROR unsupported SASL mechanism: use PLAIN"
@@ -58,12 +59,17 @@ const (
 )
 
 var (
-	errLongLine = fatalError{errBadLine}
 	errBadChunk = fatalError{replyError("CLIENT_ERROR bad data chunk")}
 	errTimeout  = fatalError{replyError("CLIENT_ERROR timed out reading the command")}
 )
 
 var oneLine = strings.NewReplacer("\n", " ", "\r", " ")
+
+// longLine returns the error for a command line that exceeds limit bytes.
+func longLine(limit int) error {
+	return fatalError{replyError(fmt.Sprintf("%s: the line is longer than %d bytes", errBadLine,
+		limit))}
+}
 
 // formatError formats an error as a memcached reply. A command may have taken effect only if the
 // reply begins with "SERVER_ERROR outcome unknown". The exception is a set that is too large: as in

@@ -450,7 +450,8 @@ func TestBadInput(t *testing.T) {
 		{"set k 0 0 -1\r\n" + injected, "CLIENT_ERROR bad command line format | EOF"},
 		{"set k 0 0\r\n" + injected, "ERROR | EOF"},
 		{"set my key 0 0 18\r\n" + injected, "CLIENT_ERROR bad command line format | EOF"},
-		{strings.Repeat("a", maxLineBytes+1), "CLIENT_ERROR bad command line format | EOF"},
+		{strings.Repeat("a", maxLineBytes+1),
+			"CLIENT_ERROR bad command line format: the line is longer than 2048 bytes | EOF"},
 		{"GET / HTTP/1.1\r\nHost: x\r\n\r\n" + injected, "EOF"},
 		{"POST /x HTTP/1.1\r\nHost: x\r\n\r\n" + injected, "EOF"},
 		{"host: x\r\n\r\n" + injected, "EOF"},
@@ -489,7 +490,8 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 	story(t, c, `
 		get k => END
 		version => VERSION 1.6.18
-		get`+strings.Repeat(" k", maxWords)+` => CLIENT_ERROR too many keys in one command: request fewer keys`)
+		get`+strings.Repeat(" k", maxWords)+
+		` => CLIENT_ERROR too many keys in one command: the limit is 16,383`)
 }
 
 // TestCommandStopsWhenClientDisconnects checks that a command does not continue once its reply

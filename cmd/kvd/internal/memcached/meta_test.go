@@ -121,7 +121,7 @@ func TestRefusedMetaCommandChangesNothing(t *testing.T) {
 		"ms k 4 z|md k": "invalid flag", "md k q q": "duplicate flag", "ma k Dx": "bad token",
 		"ma k MX":       "invalid mode",
 		"ms k 4 M|md k": "invalid mode", "ms k 4 F4294967296|md k": "bad token", "md k! b": "error decoding key",
-		"md k O" + strings.Repeat("o", maxOpaqueBytes+1): "opaque token too long",
+		"md k O" + strings.Repeat("o", maxOpaqueBytes+1): "opaque token too long: the limit is 32 bytes",
 		"md " + strings.Repeat("k", maxKeyBytes+1):       "bad command line format",
 	} {
 		if got := c.doLines(line); !strings.HasPrefix(got, "CLIENT_ERROR "+want) {

@@ -166,8 +166,8 @@ func (r *reader) nextLine(q *request, held []byte) error {
 		end = len(held)
 		r.At = len(r.Buf)
 	}
-	if end > r.lineLimit(held) {
-		return errLongLine
+	if limit := r.lineLimit(held); end > limit {
+		return longLine(limit)
 	}
 	// There is no memory for the line itself. Only a retrieval command can have so long a line, and
 	// no data block follows it, so skipping the line skips the command.

@@ -179,8 +179,8 @@ func (c *call) decodePayload(payload []byte) (rdb.Value, error) {
 	case !v.IsSupported():
 		return v, refuse("ERR kvd does not support the type %s", v.Type)
 	case v.IsTooLarge:
-		return v, refuse("ERR the %s is too large for RESTORE: write it in parts, or load it with "+
-			"kvd import", v.Type)
+		return v, refuse("ERR the %s is too large for RESTORE: %s; write it in parts, or load it "+
+			"with kvd import", v.Type, rdb.PayloadLimits)
 	}
 	return v, nil
 }

@@ -93,7 +93,7 @@ func TestOnlyAScriptsOwnErrorKeepsItsWrites(t *testing.T) {
 		write    = "redis.call('set', KEYS[1], ARGV[1]) "
 		ownError = write + "error('stop')"
 		tooLarge = write + "pcall(string.rep, 'x', 1e9) return 1"
-		exceeded = "-ERR the script has exceeded its memory limit; nothing was written"
+		exceeded = "-ERR the script has exceeded its memory limit of 64 MiB; nothing was written"
 	)
 	eachStore(t, func(t *testing.T, d *Server) {
 		story(t, dial(t, d), `
@@ -111,7 +111,7 @@ func TestCommandsOfAScriptCountTowardItsMemory(t *testing.T) {
 	if testing.Short() {
 		t.Skip("the test has no concurrency")
 	}
-	const exceeded = "-ERR the script has exceeded its memory limit; nothing was written"
+	const exceeded = "-ERR the script has exceeded its memory limit of 2 MiB; nothing was written"
 	saved := scripts
 	scripts = script.NewEngine(script.Limits{Time: time.Minute, Bytes: 2 << 20})
 	t.Cleanup(func() { scripts = saved })

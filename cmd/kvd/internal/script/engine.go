@@ -2,6 +2,7 @@ package script
 
 import (
 	"errors"
+	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -68,10 +69,16 @@ func (e Error) Error() string { return string(e) }
 
 const (
 	errTime   Error = "ERR the script has exceeded its time limit; nothing was written"
-	errMemory Error = "ERR the script has exceeded its memory limit; nothing was written"
-	errStack  Error = "ERR the script has exceeded its stack limit; nothing was written"
 	errKilled Error = "ERR Script killed by user with SCRIPT KILL; nothing was written"
+	errStack  Error = "ERR the script has exceeded its stack limit of 1,000 levels or 65,536 " +
+		"values; nothing was written"
 )
+
+// errMemory returns the error of a script that has exceeded Limits.Bytes.
+func (e *Engine) errMemory() Error {
+	return Error(fmt.Sprintf("ERR the script has exceeded its memory limit of %d MiB; "+
+		"nothing was written", e.limits.Bytes>>20))
+}
 
 // ErrSlow aborts an invocation that has used up its budget under a lock. The caller should
 // discard its effects and repeat it without the lock.

@@ -423,7 +423,7 @@ func (r *instrumenter) concat(e *ast.StringConcatOpExpr) ast.Expr {
 
 func (r *instrumenter) table(e *ast.TableExpr) {
 	if len(e.Fields) > maxFields {
-		reject(e, "a table constructor has too many fields")
+		reject(e, "a table constructor has too many fields: the limit is 25,000")
 	}
 	for _, f := range e.Fields {
 		f.Key = r.expr(f.Key)

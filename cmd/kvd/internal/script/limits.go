@@ -163,7 +163,7 @@ func (m *machine) charge(bytes int64) {
 func (m *machine) tryCharge(bytes int64) error {
 	m.bytes += bytes
 	if m.bytes > m.engine.limits.Bytes {
-		return errMemory
+		return m.engine.errMemory()
 	}
 
 	if m.bytes > quickBytes {

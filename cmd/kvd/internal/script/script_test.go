@@ -171,11 +171,13 @@ func TestMemoryIsBounded(t *testing.T) {
 		runtime.ReadMemStats(&before)
 		got, err := run(e, Invocation{}, withPcall(body))
 		runtime.ReadMemStats(&after)
-		if allocated := after.TotalAlloc - before.TotalAlloc; err != errMemory || allocated > 32<<20 {
+		allocated := after.TotalAlloc - before.TotalAlloc
+		if err != e.errMemory() || allocated > 32<<20 {
 			t.Errorf("%s: %.40s, %v, after allocating %d bytes", body, got, err, allocated)
 		}
 	}
-	if _, err := run(e, Invocation{}, "local t = {1} for i = 1, 99 do t = {t, t} end return t"); err != errMemory {
+	const largeReply = "local t = {1} for i = 1, 99 do t = {t, t} end return t"
+	if _, err := run(e, Invocation{}, largeReply); err != e.errMemory() {
 		t.Errorf("an exponential reply: %v", err)
 	}
 }
