@@ -53,8 +53,11 @@ func (l *Leader) activate(name []byte) *activeKey {
 
 // releaseIfIdle discards the state of a key without pending work and caches its record. It does
 // nothing if k has been released already. The next call of activate may reuse k for another key.
+//
+// A Learn that no request waits for is abandoned. Its resends would keep reading large values, for
+// which nobody has reserved memory.
 func (l *Leader) releaseIfIdle(k *activeKey) {
-	if k.isOutstanding() || k.hasWork() || l.keys[k.name] != k {
+	if k.state == accepting || k.hasWork() || l.keys[k.name] != k {
 		return
 	}
 

@@ -46,6 +46,8 @@ type keyLock struct {
 	isApplied bool     // that entry has been chosen in the key's own register
 	apply     exchange // writes that entry to the key's own register
 
+	reported reportedValue // see Leader.ReserveForTxn
+
 	isTouched            bool       // the lock is in committer.touched
 	fetchSlot, applySlot windowSlot // places among the fetches and applies in flight; see window.go
 }
@@ -119,6 +121,7 @@ func (c *committer) admit(r *Request) {
 	t.locks = nil
 	t.blocker = 0
 	t.fetchedBytes = 0
+	t.reportedBytes = 0
 
 	for key := range t.Keys() {
 		k := c.lockOf(key)
@@ -137,6 +140,9 @@ func (c *committer) leaveQueues(r *Request) {
 	for _, k := range r.Txn.locks {
 		i := slices.Index(k.queue, r)
 		k.queue = slices.Delete(k.queue, i, i+1)
+		if k.reported.txn == r {
+			k.reported = reportedValue{}
+		}
 		c.touch(k)
 	}
 }

@@ -24,6 +24,8 @@ type Txn struct {
 	blocker int        // index of the lock that was last found not to be ready
 
 	fetchedBytes int // size of the stored values that were learned for the transaction
+	// reportedBytes is the size of those that any acceptor has reported; see Leader.ReserveForTxn.
+	reportedBytes int
 }
 
 // SpansKeys reports whether a transaction has more than one key. Only such a transaction needs the

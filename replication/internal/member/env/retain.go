@@ -30,8 +30,6 @@ type retention struct {
 type retained struct {
 	account *budget.Account
 	bytes   int
-	// isTooLarge means that the request has lacked memory through its own size; see RetainForTxn.
-	isTooLarge bool
 }
 
 // UseMemory sets the budget of all shards. It must be called before the first step.
@@ -49,20 +47,10 @@ func (e *Env) Retain(o Origin, n int) bool {
 	return e.shared.retention.reserve(o, func(int) int { return n })
 }
 
-// RetainForTxn is Retain for the current values of a transaction's keys. If they exceed the share
-// of one request, the transaction is not reported as overloaded, because a retry would fail too.
-func (e *Env) RetainForTxn(o Origin, n int) bool {
-	if e.Retain(o, n) {
-		return true
-	}
-	r := &e.shared.retention
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if h := r.held[o]; h != nil && int64(h.bytes+n) > r.memory.Limit()/4*3 {
-		h.isTooLarge = true
-	}
-	return false
-}
+// ExceedsShare reports whether n bytes are more than half of the budget. If Retain has failed for
+// a request of that size, a retry would fail too, because the reads and messages that bring its
+// data need much of the rest.
+func (e *Env) ExceedsShare(n int) bool { return int64(n) > e.shared.retention.memory.Limit()/2 }
 
 // reserve adds to the reservation of a request, and reports whether the budget allows that. The
 // function missing computes the bytes to add from those that the request holds already.
@@ -113,9 +101,6 @@ func (e *Env) fitResponse(o Origin, response []byte) []byte {
 	defer r.mu.Unlock()
 
 	if h := r.held[o]; h != nil {
-		if h.isTooLarge && attempt.StatusOf(response) == wire.StatusOverloaded {
-			response = wire.AppendError(nil, errValuesExceedMemory)
-		}
 		e.accounts = append(e.accounts, h.account)
 		delete(r.held, o)
 		r.count.Add(-1)
@@ -125,6 +110,3 @@ func (e *Env) fitResponse(o Origin, response []byte) []byte {
 
 var errResponseDropped = fmt.Errorf("%w: the node has no memory for the response",
 	wire.ErrInDoubt)
-
-var errValuesExceedMemory = fmt.Errorf("%w: the current values of its keys exceed the memory for "+
-	"one request; use fewer keys, or raise --memory", wire.ErrTxnTooLarge)

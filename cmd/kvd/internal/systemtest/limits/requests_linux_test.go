@@ -280,6 +280,16 @@ func httpLimits() []requestLimit {
 					entries(n, `{"key":%q,"exists":false}`, ",") + "]}"
 				return post("/v1/txn", padded(text, max(len(text), min(n*200, 8*mib))))
 			}, legal: "^412 "},
+		{name: "memory for large current values", nodes: 3, limit: 5, beyond: 45,
+			names: "^413 .*memory for one request",
+			prepare: func(n int) []*request {
+				return each(n, func(i int) *request {
+					return httpProtocol.set(string(shortKey("", i)), filler(2*mib))
+				})
+			},
+			request: func(n int) *request {
+				return post("/v1/txn", `{"checks":[`+entries(n, `{"key":%q,"exists":true}`, ",")+"]}")
+			}},
 		{name: "memory for current values", nodes: 3, limit: 100, beyond: 2500,
 			names: "^413 .*memory for one request",
 			prepare: func(n int) []*request {
