@@ -46,6 +46,12 @@ func (d *Decoder) Byte() byte {
 
 // Uvarint reads an unsigned varint. It rejects any encoding other than the shortest.
 func (d *Decoder) Uvarint() uint64 {
+	if len(d.Rest) > 0 && d.Rest[0] < 0x80 {
+		v := d.Rest[0]
+		d.Rest = d.Rest[1:]
+		return uint64(v)
+	}
+
 	v, n := binary.Uvarint(d.Rest)
 	if n <= 0 {
 		d.Fail("truncated or overlong number")

@@ -14,7 +14,6 @@ import (
 	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
-	"kvd/replication/version"
 )
 
 // A scan visits all 1,024 partitions, and most of them may have only a few keys in its range. A
@@ -52,6 +51,7 @@ type Span struct {
 	trees   *treeStore
 	work    Work   // reused for each partition
 	encoded []byte // likewise
+	live    int    // entries of the current partition, not counting tombstones
 	mem     Arena  // of Pages
 }
 
@@ -197,7 +197,7 @@ func (s *Span) start(item SpanItem) (start spanStart) {
 	_, theirs := cutRoot(item.Data)
 	start.hasSameRoot = start.root == theirs && theirs != UnknownRoot && !s.trees.objects.isStale(w)
 	if !start.hasSameRoot && s.WithCommits {
-		start.commit, start.err = s.readCommit(w)
+		start.commit, start.err = s.readCommit(w, start.root)
 	}
 	return start
 }
@@ -205,17 +205,21 @@ func (s *Span) start(item SpanItem) (start spanStart) {
 // scannedCommit is a commit record without writes, as a span sends it. It is valid while the Merkle
 // leaf of its key has the same sum, so no write has to invalidate it.
 type scannedCommit struct {
+	root   uint64 // of the partition at that time; while it lasts, the leaf need not be compared
 	leaf   ring.LeafSum
 	record cas.Record
 }
 
 // readCommit returns the commit record of w.Part; see SpanPage.Commit. Reading it costs as much as
 // the seek, and it seldom changes, so the partition keeps the last one.
-func (s *Span) readCommit(w *Work) (cas.Record, error) {
-	leaf := ring.LeafOf(ring.KeyHash(w.Key))
-	root, sum := s.trees.settled(w.Part, leaf)
+func (s *Span) readCommit(w *Work, root uint64) (cas.Record, error) {
 	scanned := &s.trees.objects.parts[w.Part].scanned
-	if last := scanned.Load(); last != nil && root != UnknownRoot && last.leaf == sum {
+	last := scanned.Load()
+	if last != nil && last.root == root {
+		return last.record, nil
+	}
+	root, sum := s.trees.settled(w.Part, ring.LeafOf(ring.KeyHash(w.Key)))
+	if last != nil && root != UnknownRoot && last.leaf == sum {
 		return last.record, nil
 	}
 
@@ -232,7 +236,7 @@ func (s *Span) readCommit(w *Work) (cas.Record, error) {
 	floors, _, _ := floor.Cut(commit.Value)
 	commit.Value = floors.AppendTo(nil)
 	if len(writes) == 0 && root != UnknownRoot && s.trees.settledRoot(w.Part) == root {
-		scanned.Store(&scannedCommit{sum, commit})
+		scanned.Store(&scannedCommit{root, sum, commit})
 	}
 	return commit, nil
 }
@@ -247,8 +251,9 @@ func (s *Span) readPage(item SpanItem, start *spanStart, ranges *rangeIter) (Spa
 	w.Kind, w.Part, w.Epoch = WorkScan, item.Part, item.Epoch
 	w.Limit, w.OmitsValues = s.MaxKeys-s.Keys, s.OmitsValues
 	w.Result.Entries, w.Result.More = w.Result.Entries[:0], false
+	s.live = 0
 	objects := s.trees.objects
-	err := objects.checkRead(w, objects.scanWith(ranges.in(item.Part), w))
+	err := objects.checkRead(w, objects.scanWith(ranges.in(item.Part), w, &s.live))
 	return SpanPage{Commit: start.commit, Entries: w.Result.Entries, More: w.Result.More}, err
 }
 
@@ -268,24 +273,13 @@ func (s *Span) add(part ring.Partition, p *SpanPage, root uint64) bool {
 	}
 	s.Pages = append(s.Pages, EncodedPage{Data: s.mem.Copy(s.encoded), Root: root})
 	s.Bytes += len(s.encoded)
-	s.Keys += countLive(p.Entries)
+	s.Keys += s.live
 	return true
 }
 
 func (s *Span) contains(w cas.CommitEntry) bool {
 	key := string(w.Key)
 	return key >= string(s.Lower) && (len(s.Upper) == 0 || key < string(s.Upper))
-}
-
-// countLive returns the number of entries that have no deletion. A malformed one counts as live.
-func countLive(entries []Entry) (n int) {
-	for i := range entries {
-		var arena version.Arena
-		if o, err := arena.DecodeObject(entries[i].Object); err != nil || !HasDeletion(&o) {
-			n++
-		}
-	}
-	return n
 }
 
 // appendTo appends the encoding of p, which is never empty:
