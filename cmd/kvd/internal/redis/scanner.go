@@ -66,36 +66,47 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 		go s.cancelIfStarved(ctx, cancel, &visited)
 	}
 
+	maxPassed := maxStandaloneCompanions
+	if isCluster {
+		maxPassed = 0
+		if !withValues && s.omitsValues(ctx) {
+			maxPassed = maxClusterCompanions
+		}
+	}
+
 	count := 0
-	companions := 0 // in a row
-	// The store would count a companion key toward a limit.
-	passesCompanions := limit == 0 && !withValues && isCluster && s.omitsValues(ctx)
+	unvisited := 0 // of the limit that the store has been given, toward which companion keys count
+	var run companionRun
 	visit := func(key []byte, v client.Values) error {
 		visited.Add(1)
-		if hashpages.IsPart(key) {
-			if companions++; passesCompanions && companions < maxVisitedCompanions {
-				return nil
-			}
-			companions = 0
-			// Restart the scan after all companion keys of this hash tag.
+		unvisited--
+		isPart := hashpages.IsPart(key)
+		if !isPart {
+			count++
+			fn(key, v.All[0])
+		}
+
+		switch {
+		case isPart && (run.add(key) > maxPassed || unvisited == 0):
 			from = positionAfter(bytes.Clone(key), isCluster)
 			from.after = lastCompanion(from.after)
-			return errCompanions
-		}
-		companions = 0
-		count++
-		if count == limit {
+			return errRestart
+		case limit > 0 && count == limit:
 			next = positionAfter(bytes.Clone(key), isCluster)
+		case unvisited == 0:
+			from = positionAfter(bytes.Clone(key), isCluster)
+			return errRestart
 		}
-		fn(key, v.All[0])
 		return nil
 	}
 
-	// Scan again from the new position whenever visit has met companion keys.
-	remaining := func() int { return max(limit-count, 0) }
+	remaining := func() int { return max(unvisited, 0) }
 	o := client.ReadOptions{KeysOnly: !withValues}
-	for err = errCompanions; errors.Is(err, errCompanions); {
-		err = s.scanFrom(ctx, *from, prefix, isCluster, o, remaining, visit)
+	for err = errRestart; errors.Is(err, errRestart); {
+		unvisited = max(limit-count, 0)
+		pages := budget.LeaseOf(ctx).Fork() // an interrupted scan leaves its pages charged
+		err = s.scanFrom(budget.WithLease(ctx, pages), *from, prefix, isCluster, o, remaining, visit)
+		pages.Release()
 	}
 	if err != nil && context.Cause(ctx) == budget.ErrExhausted {
 		err = budget.ErrExhausted
@@ -128,13 +139,32 @@ func (s *scanner) cancelIfStarved(ctx context.Context, cancel context.CancelCaus
 	}
 }
 
-// errCompanions interrupts a scan so that it can continue after a run of companion keys. A large
-// hash may have far more of them than the number of keys that a client has asked for.
-var errCompanions = errors.New("companion keys follow")
+// errRestart interrupts a scan so that it can continue after a run of companion keys, or make up
+// for those that it has passed. A large hash may have far more of them than the number of keys that
+// a client has asked for.
+var errRestart = errors.New("the scan continues elsewhere")
 
-// maxVisitedCompanions is the number of consecutive companion keys after which a scan without a
-// limit skips the rest. That discards the pages that it has prefetched, which hold about as many.
-const maxVisitedCompanions = 4096
+// A scan skips the rest of the companion keys of a hash tag after passing this many. That discards
+// the pages that it has prefetched. In a cluster those hold about as many keys, but a standalone
+// node ends a page by the size of the values that it omits.
+const (
+	maxClusterCompanions    = 4096
+	maxStandaloneCompanions = 64
+)
+
+// companionRun counts the consecutive companion keys of one hash tag.
+type companionRun struct {
+	head   []byte
+	length int
+}
+
+func (r *companionRun) add(part []byte) (length int) {
+	if head := part[:bytes.LastIndexByte(part, '}')]; !bytes.Equal(head, r.head) {
+		*r = companionRun{head: append(r.head[:0], head...)}
+	}
+	r.length++
+	return r.length
+}
 
 // lastCompanion takes a companion key (a part, in the terms of package hashpages), and returns a
 // key that sorts after all companion keys with the same hash tag. Those continue after the tag with
@@ -144,7 +174,7 @@ func lastCompanion(part []byte) []byte {
 	return append(part[:end:end], "hg"...)
 }
 
-// scanFrom visits the keys after from. remaining returns how many more keys are wanted, and is
+// scanFrom visits the keys after from. remaining returns how many more keys to visit, and is
 // always 0 for a scan without a limit.
 func (s *scanner) scanFrom(ctx context.Context, from scanPosition, prefix []byte, isCluster bool,
 	o client.ReadOptions, remaining func() int,

@@ -2,11 +2,14 @@ package redis
 
 import (
 	"context"
+	"fmt"
+	"strings"
 	"sync/atomic"
 	"testing"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
+	"kvd/lsm/budget"
 	"kvd/replication/client"
 )
 
@@ -31,7 +34,36 @@ func TestCountingKeysSkipsThePartsOfACollection(t *testing.T) {
 	c := dial(t, start(t, frontend.Options{Store: store, Node: node}, storetest.NewUsers(t)))
 	c.addRanked("z", 0, 200, 2000)
 	story(t, c, "SET k v => +OK\nDBSIZE => :2")
-	if n := store.visited.Load(); n != 3 {
+	if n := store.visited.Load(); n > 2+maxStandaloneCompanions+1 {
 		t.Errorf("the scan has visited %d keys", n)
+	}
+}
+
+// Each restart after the parts of a list left its pages charged, until the node refused the command.
+func TestScansPassManyListsWithinMemory(t *testing.T) {
+	const lists = 500
+	node := storetest.Node(t)
+	o := frontend.Options{Store: frontend.Standalone(node), Node: node, Memory: budget.NewMemory(32 << 20)}
+	c := dial(t, start(t, o, storetest.NewUsers(t)))
+	elements := strings.Repeat(" "+strings.Repeat("e", 100), 200)
+	for i := range lists {
+		story(t, c, fmt.Sprint("RPUSH list", i, elements, " => :200"))
+	}
+	story(t, c, fmt.Sprint("DBSIZE => :", lists))
+
+	s := scanner{store: o.Store}
+	for _, limit := range []int{1, 7, 10_000} {
+		found := map[string]bool{}
+		for at := new(scanPosition); at != nil; {
+			var err error
+			before := len(found)
+			at, err = s.scan(t.Context(), at, o.Prefix(), limit, false, func(key, _ []byte) { found[string(key)] = true })
+			if got := len(found) - before; err != nil || (at != nil && got != limit) {
+				t.Fatalf("%d of %d keys: %v", got, limit, err)
+			}
+		}
+		if len(found) != lists {
+			t.Errorf("pages of %d keys have %d lists", limit, len(found))
+		}
 	}
 }
