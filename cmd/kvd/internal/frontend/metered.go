@@ -19,6 +19,8 @@ type Metered struct {
 	reads   int            // the number of calls of Get and Peek
 	bytes   int            // Txn.Bytes after the last read
 	charged map[string]int // by key, the most that one read has needed; see cost
+
+	cleanupKeys int // see ClaimCleanup
 }
 
 // Get implements Txn.

@@ -1,5 +1,7 @@
 package frontend
 
+import "kvd/replication/wire"
+
 // PrefersPages reports whether t should store a list or a sorted set in pages (see package
 // hashpages) although it would fit in a single value. It is false if the pages have proved too
 // large for one commit.
@@ -20,3 +22,19 @@ func HasNewFeatures(t Txn) bool {
 
 // HasNewFeatures forwards the optional method that the function [HasNewFeatures] looks for.
 func (t *Metered) HasNewFeatures() bool { return HasNewFeatures(t.Txn) }
+
+// maxCleanupKeys leaves most of a commit to the writes that a command cannot do without.
+const maxCleanupKeys = wire.MaxTxnKeys / 4
+
+// ClaimCleanup reports whether t has room for n deletions that could also be left to the sweeper.
+func ClaimCleanup(t Txn, n int) bool {
+	m, isMetered := t.(*Metered)
+	if !isMetered {
+		return n <= maxCleanupKeys
+	}
+	if m.cleanupKeys+n > maxCleanupKeys {
+		return false
+	}
+	m.cleanupKeys += n
+	return true
+}

@@ -143,7 +143,7 @@ func (l *List) Range(from, to int) ([][]byte, error) {
 	if l.estimateBytes(tree) > maxAllBytes {
 		return nil, ErrListTooLarge
 	}
-	if tree.len() > 0 && !l.tree.isSmall() { // a small one is decoded only once
+	if tree.len() > 0 && !l.tree.fitsSingleValue() { // a small one is decoded only once
 		if err := l.work(l.estimateBytes(tree)); err != nil {
 			return nil, err
 		}
@@ -155,7 +155,7 @@ func (l *List) Range(from, to int) ([][]byte, error) {
 	elements := append(make([][]byte, 0, to-from), l.head.all()[head.from:head.to]...)
 	err := l.walkTree(tree, Left, to-from, func(_ int, links []*link) (bool, error) {
 		const loopReads = 4
-		if l.treeReads++; l.treeReads > loopReads {
+		if l.treeReads++; l.treeReads > loopReads && l.tree.fitsSingleValue() {
 			if err := l.tree.loadNeighbors(links); err != nil {
 				return false, err
 			}

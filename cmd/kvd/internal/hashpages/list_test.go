@@ -12,8 +12,10 @@ import (
 
 	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/localtxn"
+	"kvd/replication/wire"
 )
 
 func (m *memoryTxn) HasNewFeatures() bool { return !m.isOld }
@@ -369,4 +371,28 @@ func FuzzDecodeList(f *testing.F) {
 		_ = l.Replace(0, min(l.Len(), 30))
 		_ = l.Save(frontend.Expiry{})
 	})
+}
+
+// A script that trimmed 20 such lists exceeded the writes of one commit.
+func TestTransactionDeletesOnlySomePartsItself(t *testing.T) {
+	txn := withList(jobs(0, 900, 1100))
+	metered := &frontend.Metered{Txn: txn, Meter: new(memory.Meter)}
+	for inline := 0; ; inline++ {
+		l := must(OpenList(metered, testKey, txn.Get(testKey).Value, func(int64) error { return nil }))
+		check(l.Trim(0, 10))
+		if l.removed == nil {
+			if inline < 2 {
+				t.Errorf("only %d lists are deleted at once", inline)
+			}
+			break
+		}
+		if inline*900 > wire.MaxTxnKeys/4 {
+			t.Fatalf("%d lists are deleted at once", inline)
+		}
+	}
+
+	large := withList(jobs(0, 20, 1<<20)).list()
+	if check(large.Trim(0, 0)); large.removed != nil {
+		t.Error("a command reads 20 MiB in order to delete them")
+	}
 }

@@ -118,7 +118,7 @@ func (l *List) convertToSingle(from, to int) error {
 // abandonTree removes all elements of the tree, and appends the tail to the head.
 func (l *List) abandonTree() error {
 	// The sweeper is slow, and could not keep up with a queue that is often emptied.
-	if l.tree.isSmall() {
+	if l.tree.isCheapToRemove() && frontend.ClaimCleanup(l.txn, l.tree.maxParts()) {
 		if err := l.tree.removeTree(); err != nil {
 			return err
 		}

@@ -131,6 +131,15 @@ func (t *tree) isSmall() bool {
 	return min(t.totalBytes, t.fields*maxInlineBytes) <= collection.MaxBytes
 }
 
+// fitsSingleValue is like isSmall, but includes the blobs.
+func (t *tree) fitsSingleValue() bool { return t.totalBytes <= collection.MaxBytes }
+
+// isCheapToRemove reports whether a command may delete all parts. A standalone node reads each.
+func (t *tree) isCheapToRemove() bool { return t.isSmall() && t.totalBytes <= 8<<20 }
+
+// maxParts estimates the number of nodes and blobs from above.
+func (t *tree) maxParts() int { return int(min(2*t.fields, t.totalBytes/maxInlineBytes)) + 1 }
+
 // loadNeighbors reads further blobs of the decoded leaves, if one of links is missing. A script
 // that loops over long elements would otherwise need a round trip for each.
 func (t *tree) loadNeighbors(links []*link) error {
