@@ -95,7 +95,8 @@ func redisError(text string) reply {
 		strings.Contains(text, tooLargeForTheNode):
 		return reply{outcome: refused, text: text}
 	case text == "ERR no such key", text == "ERR index out of range",
-		strings.Contains(text, "exceeds maximum allowed size"), strings.Contains(text, "can hold at most"):
+		strings.Contains(text, "exceeds maximum allowed size"), strings.Contains(text, "can hold at most"),
+		strings.Contains(text, hashpages.ErrListTooLarge.Error()): // of a pop with a count
 		return reply{} // it depends on what other clients have done to the scratch keys
 	}
 	return reply{outcome: invalid, text: text}
