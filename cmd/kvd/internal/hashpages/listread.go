@@ -41,7 +41,8 @@ func readList(f *fetcher, key []byte, held *localtxn.Held) ([]Field, error) {
 		}
 
 		elements, err := r.read(root, attempt > 0)
-		if f.err != nil || !errors.Is(err, ErrCorrupt) {
+		isRootCorrupt := r.table == nil // then no concurrent write is the cause
+		if f.err != nil || !errors.Is(err, ErrCorrupt) || isRootCorrupt {
 			return ElementFields(elements), cmp.Or(f.err, err)
 		}
 
