@@ -260,6 +260,12 @@ var goMethods = map[string][]goMethod{"": {
 			return f.add(key, client.Values{All: values})
 		}))
 	}},
+	{"ScanPrefix", "GET a => a=10", func(g goCall) (string, error) {
+		var f found
+		return f.result(g.ScanPrefix(g.ctx, g.a, 0, plainRead, func(key []byte, values [][]byte) error {
+			return f.add(key, client.Values{All: values})
+		}))
+	}},
 	{"ScanValues", "MGET a b => " + bothValues, func(g goCall) (string, error) {
 		var f found
 		return f.result(g.ScanValues(g.ctx, g.a, g.end, 0, plainRead, f.add))

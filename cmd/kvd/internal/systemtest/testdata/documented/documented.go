@@ -614,6 +614,7 @@ var _ func(*client.ClusterClient, context.Context, []byte, client.WriteOptions) 
 var _ = (*client.ClusterClient).Members
 var _ func(*client.ClusterClient, context.Context, []client.Pair, client.WriteOptions, func(i int)) error = (*client.ClusterClient).PutAll
 var _ func(*client.ClusterClient, context.Context, []byte, []byte, []byte, int, client.ReadOptions, func(key []byte, v client.Values) error) ([]byte, error) = (*client.ClusterClient).ScanPage
+var _ func(*client.ClusterClient, context.Context, []byte, int, client.ReadOptions, func(key []byte, values [][]byte) error) error = (*client.ClusterClient).ScanPrefix
 var _ func(*client.ClusterClient, context.Context, client.Txn) (client.TxnResult, error) = (*client.ClusterClient).Transact
 var _ func(*client.ClusterClient) client.Users = (*client.ClusterClient).Users
 var _ func(*client.ClusterClient, context.Context, []byte, []byte, func(client.Changes) error) error = (*client.ClusterClient).Watch
@@ -739,6 +740,7 @@ var _ func(*client.Client, context.Context) (client.Ring, error) = (*client.Clie
 var _ func(*client.Client, context.Context) (json.RawMessage, error) = (*client.Client).Status
 var _ func(*client.Client, context.Context, []byte, []byte, int, func(key []byte, value []byte) error) error = (*client.Client).Scan
 var _ func(*client.Client, context.Context, []byte, []byte, int, func(key []byte) error) error = (*client.Client).ScanKeys
+var _ func(*client.Client, context.Context, []byte, int, func(key []byte, value []byte) error) error = (*client.Client).ScanPrefix
 var _ func(*client.Client) client.Users = (*client.Client).Users
 var _ client.ScrubReport
 var _ func(string, netquic.Options) (*netquic.Client, error) = netquic.NewClient
