@@ -221,6 +221,8 @@ func httpOperations() (all []operation) {
 	add("HEAD /v1/kv/@a", "GET a => ^", (*trial).callHTTP)
 	add("GET /v1/kv?prefix=@a", `GET a => \{"key":"\w+/a","value":"10","expires":"[^"]+"\}`, (*trial).callHTTP)
 	add("HEAD /v1/kv?prefix=@a", "GET a => ^", (*trial).callHTTP)
+	add(`POST /v1/read {"key":"@a"}`, `GET a => \{"key":"\w+/a","value":"10","expires":"[^"]+","etag":"[^"]+"\}`,
+		(*trial).callHTTP)
 	add("POST /v1/counter/@a 3", "INCRBY a 3", (*trial).callHTTP)
 	add(`POST /v1/txn {"reads":[{"key":"@a"}],"writes":[{"key":"@a","value":"7"}]}`, "GETSET a 7",
 		func(t *trial, line string) reply {

@@ -67,6 +67,28 @@ func (w *JSONWriter) Raw(key []byte, v client.Values) error {
 	return w.err
 }
 
+// ReadJSON is the result for one key of a read of many. A key that does not exist has no value.
+type ReadJSON struct {
+	ValuesJSON
+	ETag string `json:"etag,omitempty"` // without its quotes
+}
+
+// Read writes the line of a ReadJSON. etag must need no escapes.
+func (w *JSONWriter) Read(key []byte, v client.Values, etag string) error {
+	if len(v.All) == 0 {
+		w.field(`{"key`, key)
+	} else {
+		w.values(key, v)
+	}
+	if etag != "" {
+		w.text(`,"etag":"`)
+		w.text(etag)
+		w.text(`"`)
+	}
+	w.text("}\n")
+	return w.err
+}
+
 // values writes a ValuesJSON without its closing brace.
 func (w *JSONWriter) values(key []byte, v client.Values) {
 	w.pair(key, v.All[0], frontend.ExpiryOf(v, 0))

@@ -95,14 +95,8 @@ func ParsePair(line []byte) (key, value []byte, end time.Time, err error) {
 
 // ParseRecord parses one JSON Lines record, which has the form of a ValuesJSON.
 func ParseRecord(line []byte) (Record, error) {
-	switch {
-	case !utf8.Valid(line):
-		return Record{}, errors.New(NotText + "; put binary data in key_b64 or value_b64")
-	case len(line) == 0 || line[0] != '{':
-		return Record{}, fmt.Errorf("invalid record: %s is not a JSON object",
-			display.Abbreviate(line))
-	case !json.Valid(line):
-		return Record{}, notJSON(line)
+	if err := checkObject(line); err != nil {
+		return Record{}, err
 	}
 
 	p, siblings, err := parseObject(line)
@@ -114,6 +108,39 @@ func ParseRecord(line []byte) (Record, error) {
 	}
 	p.IsRaw = p.IsRaw || len(p.Siblings) > 0
 	return p, nil
+}
+
+// ParseKey parses a line that has the form of KeyJSON.
+func ParseKey(line []byte) ([]byte, error) {
+	if err := checkObject(line); err != nil {
+		return nil, err
+	}
+
+	var e txnEntry
+	for name, raw, rest := nextMember(line[1:]); name != nil; name, raw, rest = nextMember(rest) {
+		if err := e.pairFields.set(name, raw); err != nil {
+			return nil, err
+		}
+	}
+	for i := fieldValue; i < len(fieldNames); i++ {
+		if e.pairFields[i] != nil {
+			return nil, fmt.Errorf("unexpected field %q", fieldNames[i])
+		}
+	}
+	return e.key()
+}
+
+// checkObject returns an error unless a line is one valid JSON object.
+func checkObject(line []byte) error {
+	switch {
+	case !utf8.Valid(line):
+		return errors.New(NotText + "; put binary data in key_b64 or value_b64")
+	case len(line) == 0 || line[0] != '{':
+		return fmt.Errorf("invalid record: %s is not a JSON object", display.Abbreviate(line))
+	case !json.Valid(line):
+		return notJSON(line)
+	}
+	return nil
 }
 
 // parseObject parses a valid JSON object, except for the array of its siblings, which it returns as

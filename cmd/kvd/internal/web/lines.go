@@ -19,14 +19,16 @@ const (
 	linesType = "application/x-ndjson"
 )
 
+var errNotLines = refuse(http.StatusUnsupportedMediaType, "the body must be JSON Lines with a "+
+	"JSON content type (with curl, use -H 'Content-Type: %s' --data-binary @FILE)", linesType)
+
 // putLines writes the pairs in the request body. It writes nothing if any line is invalid.
 func (h handler) putLines(w http.ResponseWriter, r *http.Request) error {
 	if err := refuseIdempotencyKey(r); err != nil {
 		return err
 	}
 	if !isJSON(r.Header.Get("Content-Type")) {
-		return refuse(http.StatusUnsupportedMediaType, "the body must be JSON Lines with a JSON "+
-			"content type (with curl, use -H 'Content-Type: %s' --data-binary @FILE)", linesType)
+		return errNotLines
 	}
 
 	o, err := h.writeOptions(r)

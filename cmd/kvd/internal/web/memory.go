@@ -209,6 +209,15 @@ func (b *headBuffer) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
+// WriteString saves io.WriteString an allocation.
+func (b *headBuffer) WriteString(s string) (int, error) {
+	b.count += len(s)
+	if b.count <= streamBytes {
+		b.bytes = append(b.bytes, s...)
+	}
+	return len(s), nil
+}
+
 // respondStream writes a response that consists of prefix and the output of encode. A large one is
 // encoded twice, first for its length, and is never held in memory as a whole.
 func respondStream(w http.ResponseWriter, status int, contentType string, prefix []byte,

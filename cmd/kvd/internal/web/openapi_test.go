@@ -97,7 +97,7 @@ func TestOpenAPISchemasHaveTheFieldsOfTheCode(t *testing.T) {
 	want := map[string][]string{}
 	for name, v := range map[string]any{"Error": failure{}, "Pair": jsonform.ValuesJSON{},
 		"TxnResult": jsonform.TxnResultJSON{}, "KeyState": jsonform.KeyStateJSON{},
-		"Change": changeLine{}, "BatchEnd": jsonform.BatchEndJSON{}} {
+		"ReadResult": jsonform.ReadJSON{}, "Change": changeLine{}, "BatchEnd": jsonform.BatchEndJSON{}} {
 		for _, f := range reflect.VisibleFields(reflect.TypeOf(v)) {
 			if tag, _, _ := strings.Cut(f.Tag.Get("json"), ","); tag != "" {
 				want[name] = append(want[name], tag)

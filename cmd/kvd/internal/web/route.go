@@ -14,6 +14,7 @@ const (
 	pathOfAll     = "/v1/kv"
 	pathOfKey     = "/v1/kv/"      // followed by the key
 	pathOfCounter = "/v1/counter/" // likewise
+	pathOfRead    = "/v1/read"
 	pathOfTxn     = "/v1/txn"
 	pathOfChanges = "/v1/changes"
 	pathOfOpenAPI = "/v1/openapi.json"
@@ -52,6 +53,7 @@ var routes = []route{
 	{pathOfKey, []string{http.MethodPut}, frontend.Write, handler.put, writeParameters},
 	{pathOfKey, []string{http.MethodDelete}, frontend.Write, handler.delete, writeParameters},
 	{pathOfKey, []string{http.MethodPatch}, frontend.ReadWrite, handler.expire, writeParameters},
+	{pathOfRead, post, frontend.Read, handler.readLines, []string{"r", "sloppy"}},
 	{pathOfCounter, post, frontend.ReadWrite, handler.add, []string{"ttl"}},
 	{pathOfTxn, post, frontend.User, handler.transact, nil},
 	{pathOfChanges, []string{http.MethodGet}, frontend.Read, handler.changes,
@@ -67,13 +69,15 @@ type handler struct {
 	page     interface{ usage(r *http.Request) string } // provides the help text at "/"
 	key      []byte                                     // the key in the path
 	allowed  []string                                   // the parameters of the route
+
+	readLimit int // the bytes of values that a read of many keys may return
 }
 
 // route dispatches a request.
 func (d *Server) route(w http.ResponseWriter, r *http.Request, caller *frontend.Caller,
 	account *budget.Account) error {
 	h := handler{store: checkedStore{d.o.Store, caller}, lines: &d.o.Lines, account: account,
-		watchers: d.watchers, page: d}
+		watchers: d.watchers, page: d, readLimit: readLimitOf(d.o.Memory)}
 	path := r.URL.Path
 	if key, isKey := strings.CutPrefix(path, pathOfKey); isKey {
 		if key == "" {

@@ -57,6 +57,8 @@ var samples = []sample{
 	{"admin", "GET", "/v1/changes?prefix=atomic/", "Accept: text/event-stream", ""},
 	{"both", "PATCH", "/v1/kv/atomic/a/k?ttl=1h", "", ""},
 	{"both", "POST", "/v1/counter/atomic/a/new", asJSON, "1"},
+	{"read", "POST", "/v1/read", asJSON, `{"key":"atomic/a/k"}` + "\n" + `{"key":"atomic/a/new"}`},
+	{"admin", "POST", "/v1/read", asJSON, `{"key":"atomic/a/k"}` + "\n" + `{"key":"atomic/b/k"}`},
 	{"read", "POST", "/v1/txn", asJSON, `{"reads":[{"key":"atomic/a/k"}]}`},
 	{"read", "POST", "/v1/txn", asJSON, `{"checks":[{"key":"atomic/a/k","exists":false}]}`},
 	{"write", "POST", "/v1/txn", asJSON, `{"writes":[{"key":"atomic/a/k","value":"v"}]}`},

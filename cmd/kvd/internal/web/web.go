@@ -3,6 +3,7 @@
 //	GET|PUT|DELETE /v1/kv/KEY         one value, as raw bytes (key.go)
 //	DELETE         /v1/kv             a range of keys (deleterange.go)
 //	GET|POST       /v1/kv             many pairs, as JSON Lines (listing.go, lines.go)
+//	POST           /v1/read           the values of many keys, as JSON Lines (read.go)
 //	POST           /v1/txn            a transaction, as JSON (txn.go)
 //	POST           /v1/counter/KEY    an atomic addition (txn.go)
 //	GET            /v1/changes        a change feed, as JSON Lines or events (changes.go)

@@ -272,6 +272,15 @@ func httpLimits() []requestLimit {
 		{name: "reads", limit: wire.MaxStandaloneTxnKeys, inCluster: wire.MaxTxnKeys, request: func(n int) *request {
 			return post("/v1/txn", `{"reads":[`+entries(n, `{"key":%q}`, ",")+"]}")
 		}},
+		{name: "body of a read", limit: 8 * mib,
+			request: func(n int) *request { return post("/v1/read", padded(`{"key":"k"}`, n)) }},
+		{name: "keys of a read", limit: 10_000,
+			request: func(n int) *request { return post("/v1/read", entries(n, `{"key":%q}`, "\n")) }},
+		{name: "values of a read", limit: 8, beyond: 10_000, names: noMemory,
+			prepare: func(int) []*request { return []*request{httpProtocol.set("read", filler(mib))} },
+			request: func(n int) *request {
+				return post("/v1/read", strings.Repeat(`{"key":"atomic/read"}`+"\n", n))
+			}},
 		{name: "memory for lines", limit: 20_000, beyond: 220_000, names: noMemory,
 			request: func(n int) *request { return post("/v1/kv", entries(n, `{"key":%q,"value":""}`, "\n")) }},
 		{name: "memory for a transaction and its reads", nodes: 1, limit: 1, beyond: 40_000, names: noMemory,
