@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"kvd/lsm/budget"
 	"kvd/replication/client"
 	"kvd/replication/localtxn"
 	"kvd/replication/node"
@@ -24,6 +25,9 @@ func Standalone(n *node.Node) Store {
 }
 
 func (a standaloneStore) Now() time.Time { return a.node.Now() }
+
+// Guess declines, because a standalone node has no round trip to save.
+func (standaloneStore) Guess([]byte, *budget.Lease) (h localtxn.Held, ok bool) { return h, false }
 
 // nodeCaller sends requests to a node in the same process.
 type nodeCaller struct{ node *node.Node }

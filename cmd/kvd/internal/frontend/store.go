@@ -30,19 +30,23 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/lsm/budget"
 	"kvd/lsm/kv"
 	"kvd/replication/client"
 	"kvd/replication/cluster"
+	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
 // Store is the data store that a front end serves. Its methods are safe for concurrent use, and
-// all but Start and Now are those of client.ClusterClient.
+// all but Start, Guess and Now are those of client.ClusterClient.
 type Store interface {
 	// Start makes one attempt of each request, as one batch. It does not block, and does not retain
 	// the slice. A request that needs Get or Put instead fails with client.ErrOverloaded.
 	Start(requests []*Request)
+	// Guess returns the unconfirmed state of a key in the local replica; see cluster.Cluster.Guess.
+	Guess(key []byte, lease *budget.Lease) (h localtxn.Held, ok bool)
 	// Now returns the time by which values expire; see node.Node.Now.
 	Now() time.Time
 	Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error)
@@ -107,6 +111,10 @@ type clusterStore struct {
 }
 
 func (c *clusterStore) Now() time.Time { return c.cluster.Node().Now() }
+
+func (c *clusterStore) Guess(key []byte, lease *budget.Lease) (localtxn.Held, bool) {
+	return c.cluster.Guess(key, lease)
+}
 
 func (c *clusterStore) Put(ctx context.Context, key, value []byte,
 	o client.WriteOptions) (client.Written, error) {

@@ -176,13 +176,16 @@ func TestWritesUnderStoreFaultsInASecondBucket(t *testing.T) {
 		storetest.SetRule(t, p.store.(*faultyStore).Store, secondBucket, "linearizable")
 		b.attach(startFrontEnds(t, frontend.Options{Store: p.store, Cluster: p.node, Bucket: secondBucket}))
 		defer b.close()
-		b.eachWriteCommand(func(start state, c command) {
-			pipeline := forms(c)[1].commands[1:] // two commands on one key, which commit together
-			for _, q := range []request{forms(c)[0], {commands: pipeline}} {
-				_, sites := b.try(start, q, plan{})
-				b.explore(start, q, nil, sites, false)
-			}
-		})
+		for _, guesses := range []bool{false, true} {
+			p.store.(*faultyStore).guesses.Store(guesses)
+			b.eachWriteCommand(func(start state, c command) {
+				pipeline := forms(c)[1].commands[1:] // two commands on one key, which commit together
+				for _, q := range []request{forms(c)[0], {commands: pipeline}} {
+					_, sites := b.try(start, q, plan{})
+					b.explore(start, q, nil, sites, false)
+				}
+			})
+		}
 		t.Logf("%d runs", b.runs)
 	})
 }

@@ -183,10 +183,11 @@ func newBench(t *testing.T, bucket string, isCluster bool) *bench {
 	o := frontend.Options{Bucket: bucket}
 	if isCluster {
 		p := startCluster(t, 1, 1, b.inject).process(0)
+		p.store.(*faultyStore).guesses.Store(false) // so that every read can fail
 		o.Store, o.Cluster = p.store, p.node
 	} else { // without Options.Node the front ends use this store as they use a cluster without transactions
-		o.Store = &faultyStore{frontend.Standalone(storetest.Node(t)),
-			func(c storeCall) *fault { return b.inject(0, c) }}
+		o.Store = &faultyStore{Store: frontend.Standalone(storetest.Node(t)),
+			inject: func(c storeCall) *fault { return b.inject(0, c) }}
 		t.Cleanup(func() { _ = o.Store.Close() })
 	}
 	b.attach(startFrontEnds(t, o))

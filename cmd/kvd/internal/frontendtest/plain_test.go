@@ -179,7 +179,7 @@ func TestReadyConnectionsShareABatch(t *testing.T) {
 func TestPipelineKeepsItsOrderAcrossRetries(t *testing.T) {
 	eachDialect(t, func(t *testing.T, d dialect, o frontend.Options) {
 		var calls atomic.Int64
-		flaky := &faultyStore{o.Store, func(storeCall) *fault {
+		flaky := &faultyStore{Store: o.Store, inject: func(storeCall) *fault {
 			if calls.Add(1)%7 == 0 {
 				return overloaded
 			}
@@ -202,7 +202,7 @@ func TestPipelineKeepsItsOrderAcrossRetries(t *testing.T) {
 func TestOnlyARefusedWriteIsRepeated(t *testing.T) {
 	eachDialect(t, func(t *testing.T, d dialect, o frontend.Options) {
 		var j injector
-		o.Store = &faultyStore{o.Store, func(c storeCall) *fault { return j.inject(0, c) }}
+		o.Store = &faultyStore{Store: o.Store, inject: func(c storeCall) *fault { return j.inject(0, c) }}
 		c := d.dial(t, d.serve(t, o))
 		for _, f := range []*fault{overloaded, {err: &wire.InDoubtError{Need: 2}},
 			{err: context.DeadlineExceeded}, {err: &wire.MessageError{}},

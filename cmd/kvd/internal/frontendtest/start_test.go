@@ -30,7 +30,7 @@ func (s *faultyStore) Start(requests []*frontend.Request) {
 func (s *faultyStore) startWithFault(r *frontend.Request, c storeCall, f *fault) {
 	ctx, cancel := context.WithDeadline(context.Background(), r.Deadline)
 	defer cancel()
-	chosen := &faultyStore{s.Store, func(storeCall) *fault { return f }}
+	chosen := &faultyStore{Store: s.Store, inject: func(storeCall) *fault { return f }}
 	r.Done(run(ctx, chosen, c, func(*fault) (held localtxn.Held, _ error) {
 		result := make(chan error, 1)
 		s.Store.Start([]*frontend.Request{{Op: r.Op, Deadline: r.Deadline, Lease: r.Lease,

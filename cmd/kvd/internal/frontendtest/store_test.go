@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/lsm/budget"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -59,6 +62,15 @@ var (
 type faultyStore struct {
 	frontend.Store
 	inject func(storeCall) *fault
+	// guesses lets a leader take states from its replica. Without it, they are reads that can fail.
+	guesses atomic.Bool
+}
+
+func (s *faultyStore) Guess(key []byte, lease *budget.Lease) (h localtxn.Held, ok bool) {
+	if !s.guesses.Load() {
+		return h, false
+	}
+	return s.Store.Guess(key, lease)
 }
 
 // longestWait ends a call that waits although it has no deadline, or a very late one.
