@@ -40,6 +40,10 @@ type plainCommand struct {
 
 	err        error
 	isFinished bool // err is final
+
+	needsTurn     bool // see largeReads
+	hasLargeValue bool // see noteValue
+	releasedBytes int  // the size of a large value that its reply has replaced
 }
 
 func newPlainCommand(g *group) *plainCommand {
@@ -50,13 +54,31 @@ func newPlainCommand(g *group) *plainCommand {
 
 // reset drops the references to the last command, and keeps the buffers for the next one.
 func (p *plainCommand) reset() {
+	if p.hasLargeValue {
+		p.group.x.large.values.Add(-1)
+	}
 	p.txn = eachKey{txn: p.txn.emptied()}
 	p.key = entry{}
 	p.request.Op = wire.Op{}
 	p.request.Lease = nil
 	p.request.Writer = nil
+	p.request.IsLarge = false
+	p.needsTurn = false
+	p.hasLargeValue = false
+	p.releasedBytes = 0
 	p.err = nil
 	p.isFinished = false
+}
+
+// assign makes p the command at an index of its group, which it returns.
+func (p *plainCommand) assign(index int) *frontend.Command {
+	g := p.group
+	c := &g.commands[index]
+	p.index = index
+	p.key.key = c.Keys[0]
+	p.txn.init(g.ctx, g.x, c.Options)
+	p.txn.declared = &p.key
+	return c
 }
 
 // prepare builds the request. It returns false unless it is a valid read, or a small blind put.
@@ -64,16 +86,13 @@ func (p *plainCommand) prepare(index int) bool {
 	g := p.group
 	t := &p.txn
 	r := &p.request
-	c := &g.commands[index]
-	p.index = index
-	p.key.key = c.Keys[0]
-	t.init(g.ctx, g.x, c.Options)
-	t.declared = &p.key
+	c := p.assign(index)
 
 	if c.Options.IsReadOnly {
 		r.Op = wire.Op{Kind: wire.KindRead, Key: p.key.key}
 		r.Deadline = g.began.Add(firstReadTimeout)
 		r.Lease = budget.LeaseOf(g.ctx)
+		r.IsLarge = g.expectsLargeValues() || (len(g.plain) > 0 && g.probes())
 		return r.Op.Check() == nil
 	}
 
@@ -107,10 +126,12 @@ func (p *plainCommand) receive(h localtxn.Held, err error) {
 	p.err = err
 	switch {
 	case err != nil:
-		p.isFinished = !mayRepeat(err, isRead, time.Since(g.began))
+		mayBeFlood := g.x.large.areRecent() && p.hasFailedRead() // see largeReads
+		p.isFinished = !mayBeFlood && !mayRepeat(err, isRead, time.Since(g.began))
 	case isRead:
 		p.key.was = h
 		p.key.isRead = true
+		p.noteValue()
 	default:
 		p.key.report(h.Version)
 		p.isFinished = true
@@ -140,10 +161,38 @@ func mayRepeat(err error, isRead bool, elapsed time.Duration) bool {
 }
 
 // tryFinish runs a read whose value has arrived. It returns false if the command needs finish.
+//
+// Large values that wait for the memory of their replies could fill the budget, and would then wait
+// for each other. Unless a value is the only one, its reply is therefore charged without a check,
+// and the value is released as soon as the command has run. That does not block, so few replies
+// exceed the budget at a time.
 func (p *plainCommand) tryFinish() bool {
 	if p.err != nil {
 		return false
 	}
+
+	meter := p.txn.needs.Meter
+	size := len(p.key.was.Value)
+	if !p.hasLargeValue || p.group.x.large.values.Load() == 1 || meter == nil {
+		return p.run()
+	}
+
+	const copies = 3 // the command counts the value again, and the buffer of its reply has slack
+	meter.Keep(copies * size)
+	if !p.run() {
+		meter.DropAttempt()
+		return false
+	}
+
+	meter.Keep(max(meter.Total()-size, size))
+	budget.LeaseOf(p.group.ctx).Remove(size)
+	p.key.was.Value = nil
+	p.releasedBytes = size
+	return true
+}
+
+// run runs a read without further requests or waits, and reports whether its outcome is final.
+func (p *plainCommand) run() bool {
 	p.err = p.txn.run(p.group.commands[p.index].Do)
 	return p.txn.readErr == nil && !errors.Is(p.err, memory.ErrShort)
 }
@@ -154,7 +203,16 @@ func (p *plainCommand) tryFinish() bool {
 func (p *plainCommand) finish() error {
 	g := p.group
 	t := &p.txn
-	elapsed := time.Since(g.began)
+	began := g.began
+	if p.needsTurn {
+		p.readInTurn()
+		if p.err != nil || p.tryFinish() {
+			return p.err
+		}
+		began = time.Now()
+	}
+
+	elapsed := time.Since(began)
 	left := frontend.StoreTimeout - elapsed
 	if t.needs.IsReadOnly {
 		left = max(left, firstReadTimeout)
@@ -162,7 +220,7 @@ func (p *plainCommand) finish() error {
 		return p.err
 	}
 
-	ctx, cancel := context.WithTimeout(client.AfterAttempt(g.ctx, g.began), left)
+	ctx, cancel := context.WithTimeout(client.AfterAttempt(g.ctx, began), left)
 	defer cancel()
 
 	if ctx.Err() != nil {

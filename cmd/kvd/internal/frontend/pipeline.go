@@ -182,7 +182,7 @@ func (p *Pipeline[R]) executeAll() {
 // reset forgets the effects of the executed commands on the rest of their pipeline.
 func (p *Pipeline[R]) reset() {
 	p.hasStalled = false
-	p.width = MaxConcurrent
+	p.width = min(p.width, MaxConcurrent) // after large values, more of them are likely
 	p.Memory.Resume()
 }
 

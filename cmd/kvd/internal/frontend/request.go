@@ -19,6 +19,7 @@ type Request struct {
 	Deadline time.Time
 	Lease    *budget.Lease // is charged for the memory of a value that is read
 	Writer   *abandon.Conn // the connection that has sent a write; nil for a read
+	IsLarge  bool          // the value of a read is probably large, so a cluster declines it
 	// Done receives the value and the version of a read, or the version of a write. It is called
 	// once, by the deadline, on any goroutine, and must not block.
 	Done func(h localtxn.Held, err error)
@@ -44,7 +45,8 @@ func (c *clusterStore) Start(requests []*Request) {
 	for _, r := range requests {
 		// After a pause of this process, the client of a write may have timed out and disconnected,
 		// and the write must then be refused; see package abandon.
-		if r.Writer.IsSuspect() { // only Put can wait to find out
+		// Only Put can wait to find out. A large read must wait for its turn.
+		if r.Writer.IsSuspect() || r.IsLarge {
 			r.Done(localtxn.Held{}, client.ErrOverloaded)
 			continue
 		}

@@ -243,15 +243,20 @@ func (m *Meter) Keep(n int) {
 	m.Begin()
 }
 
+// DropAttempt frees and releases all that the last attempt has allocated.
+func (m *Meter) DropAttempt() {
+	if m.Owner != nil {
+		m.Owner.DropAttempt()
+	}
+	m.Keep(0)
+}
+
 // await reserves what the last attempt has wanted. The Meter holds nothing meanwhile, so that
 // commands rarely wait for each other. Responses of the store stay reserved until Reservation.Set.
 func (m *Meter) await(ctx context.Context) error {
 	r := m.Reservation
 	wanted := m.wanted
-	if m.Owner != nil {
-		m.Owner.DropAttempt()
-	}
-	m.Keep(0)
+	m.DropAttempt()
 	if err := r.account.Extend(ctx, 0, int64(wanted)); err != nil {
 		return err
 	}
