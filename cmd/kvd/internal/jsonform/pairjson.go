@@ -110,8 +110,16 @@ func ParseRecord(line []byte) (Record, error) {
 	return p, nil
 }
 
-// ParseKey parses a line that has the form of KeyJSON.
+// ParseKey parses a line that has the form of KeyJSON. The result may be a part of line.
 func ParseKey(line []byte) ([]byte, error) {
+	// Most keys need no escapes, and so no parser.
+	key, hasStart := bytes.CutPrefix(line, []byte(`{"key":"`))
+	key, hasEnd := bytes.CutSuffix(key, []byte(`"}`))
+	isPlain := isPrintableASCII(key) && !bytes.ContainsAny(key, `"\`)
+	if hasStart && hasEnd && len(key) > 0 && isPlain {
+		return slices.Clip(key), nil
+	}
+
 	if err := checkObject(line); err != nil {
 		return nil, err
 	}

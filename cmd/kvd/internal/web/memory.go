@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+	"sync"
 
 	"kvd/cmd/kvd/internal/jsonform"
 	"kvd/lsm/budget"
@@ -201,6 +202,8 @@ type headBuffer struct {
 	count int
 }
 
+var headBuffers = sync.Pool{New: func() any { return new(headBuffer) }}
+
 func (b *headBuffer) Write(p []byte) (int, error) {
 	b.count += len(p)
 	if b.count <= streamBytes {
@@ -222,8 +225,11 @@ func (b *headBuffer) WriteString(s string) (int, error) {
 // encoded twice, first for its length, and is never held in memory as a whole.
 func respondStream(w http.ResponseWriter, status int, contentType string, prefix []byte,
 	encode func(*jsonform.JSONWriter) error) {
-	var head headBuffer
-	_ = encode(jsonform.NewJSONWriter(&head)) // only the writer can fail
+	head := headBuffers.Get().(*headBuffer)
+	defer headBuffers.Put(head)
+	*head = headBuffer{bytes: head.bytes[:0]}
+
+	_ = encode(jsonform.NewJSONWriter(head)) // only the writer can fail
 	w.Header().Set("Content-Type", contentType)
 	w.Header().Set("Content-Length", strconv.Itoa(len(prefix)+head.count))
 	w.WriteHeader(status)

@@ -46,6 +46,7 @@ func TestReadOfManyKeysAgreesWithGet(t *testing.T) {
 			{"%FF", `"key_b64":"/w=="`, `,"value_b64":"/wA=","etag"`},
 			{"cart", `"key":"cart"`, `,"value":"eggs","siblings":[{"key":"cart","value":"milk"}],"etag"`},
 			{"empty", `"key":"empty"`, `,"value":"","etag"`},
+			{"%22", `"key":"\""`, `,"etag"`},
 		} {
 			body += "{" + k[1] + "}\r\n\n"
 			line := c.post(t, pathOfRead+"?r=ALL", "{"+k[1]+"}", 200, "{"+k[1]+k[2])
