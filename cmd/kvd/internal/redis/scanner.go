@@ -105,7 +105,8 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 	for err = errRestart; errors.Is(err, errRestart); {
 		unvisited = max(limit-count, 0)
 		pages := budget.LeaseOf(ctx).Fork() // an interrupted scan leaves its pages charged
-		err = s.scanFrom(budget.WithLease(ctx, pages), *from, prefix, isCluster, o, remaining, visit)
+		leased := budget.WithLease(ctx, pages)
+		err = s.scanFrom(leased, *from, prefix, isCluster, o, remaining, visit)
 		pages.Release()
 	}
 	if err != nil && context.Cause(ctx) == budget.ErrExhausted {

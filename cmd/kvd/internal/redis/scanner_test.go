@@ -57,7 +57,8 @@ func TestScansPassManyListsWithinMemory(t *testing.T) {
 		for at := new(scanPosition); at != nil; {
 			var err error
 			before := len(found)
-			at, err = s.scan(t.Context(), at, o.Prefix(), limit, false, func(key, _ []byte) { found[string(key)] = true })
+			visit := func(key, _ []byte) { found[string(key)] = true }
+			at, err = s.scan(t.Context(), at, o.Prefix(), limit, false, visit)
 			if got := len(found) - before; err != nil || (at != nil && got != limit) {
 				t.Fatalf("%d of %d keys: %v", got, limit, err)
 			}
