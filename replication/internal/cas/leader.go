@@ -180,8 +180,16 @@ func (l *Leader) Add(name []byte, r *Request, now int64) {
 	if !isQueued {
 		l.enqueue(name, r, now)
 	}
+	l.advance(now)
+}
+
+// advance takes the steps that an event has made possible.
+func (l *Leader) advance(now int64) {
 	l.commits.advance(l, now)
 	l.removals.advance(l, now)
+	if l.store.needsNewRound {
+		l.End()
+	}
 }
 
 // enqueue passes a request to the committer if it is a transaction on several keys, or if such a
@@ -264,8 +272,7 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 		l.handleKeyResponse(from, m, now)
 	}
 
-	l.commits.advance(l, now)
-	l.removals.advance(l, now)
+	l.advance(now)
 }
 
 // handlePromised counts a promise. With the one that completes a quorum, this node becomes the
@@ -404,7 +411,7 @@ func (l *Leader) Resend() {
 	l.commits.resend(l)
 
 	// Resend and Drop are not given the time. commits.now is that of the latest event.
-	l.removals.advance(l, l.commits.now)
+	l.advance(l.commits.now)
 }
 
 func isCancelled(r *Request) bool { return r.IsCanceled }

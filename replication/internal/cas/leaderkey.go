@@ -476,6 +476,7 @@ func (k *activeKey) failWithoutQuorum(l *Leader) {
 		for _, r := range k.inFlight {
 			r.IsProposed = false
 		}
+		k.state = unknown
 	}
 
 	k.queue = append(k.inFlight, k.queue...)

@@ -39,6 +39,7 @@ type ownStore struct {
 	// the chosen Accept that the local acceptor has yet to acknowledge, or 0 if none was chosen.
 	outdated      map[string]uint64
 	outdatedBytes int
+	needsNewRound bool // see activeKey.fetch
 	isAbandoned   bool // too many proposals have failed; the store is not read again in this round
 }
 
@@ -196,8 +197,15 @@ func (s *ownStore) forgetChosen(l *Leader) {
 }
 
 // fetch begins to learn the record of k, from the local acceptor if that suffices.
+//
+// A proposal that has failed may be on a minority that the Learn misses, and may still reach a
+// majority in this round, by repair or by a delayed message. A read without the leader would then
+// return it (package settled), and the leader would replace it with a record that is based on its
+// predecessor. The promises of a new round rule that out.
 func (k *activeKey) fetch(l *Leader) {
 	switch {
+	case l.store.hasFailed(k.name) || l.store.isAbandoned:
+		l.store.needsNewRound = true
 	case l.MayReadOwnStore == nil:
 		k.learn(l)
 	case l.store.isCurrent(k.name) && l.MayReadOwnStore():

@@ -143,8 +143,11 @@ func TestLeaderReturnsToItsOwnStore(t *testing.T) {
 		expect("after too many writes that the leader has missed", false)
 		expect("after the next comparison", true)
 		overflow(0)
+		round := l.Round
 		w.lead(0, 0b111)
-		expect("after too many failed writes", false)
+		if l.Round <= round {
+			t.Errorf("after too many failed writes, round %d follows round %d", l.Round, round)
+		}
 	}, rules{readsOwnStore: true})
 	if fault != "" {
 		t.Error(fault)
