@@ -23,7 +23,7 @@ var errConverted = errors.New(
 func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	switch {
 	case !r.IsStandalone && op.Kind == wire.KindTransact:
-		if err := op.Txn.CheckTag(); err != nil {
+		if err := op.Txn.CheckTag(); err != nil && op.Changes() {
 			return err
 		}
 		return op.Check()

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/lsm/budget"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sender"
@@ -33,6 +34,10 @@ type pendingCall struct {
 	began   time.Time
 	respond func(resp []byte) // must not block
 	read    []byte            // key of a sampled read; see stats.KeyWatch
+	// moreKeys are those of a Vector besides the first, each of which counts as a read.
+	moreKeys int
+	// isAttempt means that the request is repeated unless it succeeds, and counts only then.
+	isAttempt bool
 }
 
 type completedCall struct {
@@ -48,8 +53,12 @@ func (cc *clientCalls) call(ctx context.Context, req []byte) []byte {
 	deliver := func(resp []byte) {
 		response <- cc.node.ReserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
 	}
+	handling := core.Ordinary
+	if cc.invocations.isHandler(ctx) { // the node has accepted the invocation already
+		handling = core.Accepted
+	}
 	cc.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
-		[]func([]byte){deliver}, cc.invocations.isHandler(ctx))
+		[]func([]byte){deliver}, handling)
 	if hasWaited {
 		// Report a lack of replicas as an overload, which the client retries; see cacheDelay.
 		return afterDelay(<-response)
@@ -57,33 +66,31 @@ func (cc *clientCalls) call(ctx context.Context, req []byte) []byte {
 	return <-response
 }
 
-// start implements Start. areAccepted exempts the requests from the limit on those in flight. It is
-// set for the requests of an InvokeHandler, whose invocation the node has accepted already.
+// start implements Start.
 func (cc *clientCalls) start(reqs [][]byte, deadlines []time.Time, callbacks []func(resp []byte),
-	areAccepted bool) {
+	handling core.Handling) {
 	now := time.Now()
-	reads := cc.node.Counters.Keys.NoteRequests(reqs)
+	var reads [][]byte
+	if handling != core.NotSettled { // its first attempt has been noted
+		reads = cc.node.Counters.Keys.NoteRequests(reqs)
+	}
 	s := cc.loop.newStepBatch()
 	for i, req := range reqs {
 		s.calls = append(s.calls, pendingCall{kind: wire.Kind(req[0]), began: now,
-			respond: callbacks[i]})
+			respond: callbacks[i], isAttempt: handling == core.OnlySettled})
 		if reads != nil {
 			s.calls[i].read = reads[i]
 		}
 	}
 
-	var isOpen bool
-	s.tokens, isOpen = cc.table.add(s.tokens[:0], s.calls)
-	clear(s.calls)
-	s.calls = s.calls[:0]
-
+	isOpen := cc.register(s)
 	for i, req := range reqs {
 		switch left := deadlines[i].Sub(now); {
 		case !isOpen:
 			callbacks[i](wire.AppendError(nil, wire.ErrDraining))
 		case left > 0:
 			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
-			s.AddRequest(s.tokens[i], req, now.Sub(cc.clock.born)+left, areAccepted)
+			s.AddRequest(s.tokens[i], req, now.Sub(cc.clock.born)+left, handling)
 		default:
 			// The deadline has passed already.
 			if call, ok := cc.table.take(s.tokens[i]); ok {
@@ -93,6 +100,14 @@ func (cc *clientCalls) start(reqs [][]byte, deadlines []time.Time, callbacks []f
 		}
 	}
 	cc.loop.drive(s)
+}
+
+// register moves s.calls to the table, and sets s.tokens. It fails if the node has stopped.
+func (cc *clientCalls) register(s *stepBatch) (isOpen bool) {
+	s.tokens, isOpen = cc.table.add(s.tokens[:0], s.calls)
+	clear(s.calls)
+	s.calls = s.calls[:0]
+	return isOpen
 }
 
 // deliver delivers responses and counts them in the statistics.
@@ -109,7 +124,9 @@ func (cc *clientCalls) deliver(all []completedCall) {
 		s := attempt.StatusOf(a.resp)
 		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition ||
 			sender.IsRefusal(a.resp)
-		cc.node.Counters.Ops[a.kind].Record(now.Sub(a.began), ok)
+		if ok || !a.isAttempt {
+			cc.node.Counters.Ops[a.kind].RecordEach(1+a.moreKeys, now.Sub(a.began), ok)
+		}
 		if a.read != nil {
 			cc.node.Counters.Keys.Record(a.read, len(a.resp), true, now) // true: it was sampled
 		}

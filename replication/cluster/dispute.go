@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
@@ -207,7 +208,7 @@ func (d *dispute) publish(ctx context.Context) error {
 		[]func([]byte){func(resp []byte) {
 			_, err := wire.DecodeResponse(resp)
 			response <- err
-		}}, true) // true: the limit on client requests does not apply
+		}}, core.Accepted)
 	select {
 	case err = <-response:
 		return err

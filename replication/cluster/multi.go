@@ -6,6 +6,8 @@ import (
 	"sync"
 	"time"
 
+	"kvd/replication/internal/core"
+	"kvd/replication/internal/settled"
 	"kvd/replication/node"
 	"kvd/replication/wire"
 )
@@ -17,16 +19,26 @@ func (c *Cluster) serveMulti(ctx context.Context, msg, dst []byte) []byte {
 		return wire.AppendError(dst, err)
 	}
 	deadline := wire.DeadlineOf(ctx, wire.DefaultTimeout)
+	handling := core.Ordinary
 	execute := func(ctx context.Context, reqs, resps [][]byte, space *node.ResponseSpace) {
 		c.cacheDelay.awaitEviction(ctx, reqs...)
-		c.callCoreAll(deadline, reqs, resps, space)
+		c.callCoreAll(deadline, handling, reqs, resps, space)
 	}
-	return c.node.ServeMulti(ctx, msg, dst, execute, execute)
+	readSmall := func(_ context.Context, reqs, resps [][]byte, space *node.ResponseSpace) {
+		if op, _ := wire.DecodeOp(reqs[0]); settled.Takes(&op) && c.node.HasNewFeatures() {
+			c.callCoreAll(deadline, core.OnlySettled, reqs, resps, space)
+			handling = core.NotSettled
+		}
+	}
+	return c.node.ServeMulti(ctx, msg, dst,
+		node.MultiFuncs{ReadSmall: readSmall, Read: execute, Write: execute})
 }
 
 // callCoreAll passes requests to the core as one batch, and waits for their responses, which arrive
 // by the deadline.
-func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, space *node.ResponseSpace) {
+func (c *Cluster) callCoreAll(deadline time.Time, handling core.Handling, reqs, resps [][]byte,
+	space *node.ResponseSpace) {
+	isAttempt := handling == core.OnlySettled
 	var pending sync.WaitGroup
 	started := make([][]byte, 0, len(reqs))
 	deadlines := make([]time.Time, 0, len(reqs))
@@ -42,7 +54,8 @@ func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, space *n
 		started = append(started, req)
 		deadlines = append(deadlines, deadline)
 		callbacks = append(callbacks, func(resp []byte) {
-			if space.Take(resp) {
+			isRefused := isAttempt && wire.Status(resp[0]) == wire.StatusOverloaded
+			if !isRefused && space.Take(resp) {
 				resps[i] = bytes.Clone(resp) // it is valid only during this call
 			}
 			pending.Done()
@@ -51,7 +64,7 @@ func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, space *n
 
 	if len(started) > 0 {
 		pending.Add(len(started))
-		c.Start(started, deadlines, callbacks)
+		c.calls.start(started, deadlines, callbacks, handling)
 		pending.Wait()
 	}
 }

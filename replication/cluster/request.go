@@ -5,6 +5,7 @@ import (
 	"context"
 	"time"
 
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/sender"
 	"kvd/replication/node"
 	"kvd/replication/ring"
@@ -121,7 +122,7 @@ func (c *Cluster) Starts(req []byte) bool {
 
 // Start passes requests to the core. Each request receives a response by its deadline.
 func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, callbacks []func(resp []byte)) {
-	c.calls.start(reqs, deadlines, callbacks, false) // false: the requests are not exempt
+	c.calls.start(reqs, deadlines, callbacks, core.Ordinary)
 }
 
 // serveBasic serves a basic request, from a client that is unaware of clusters, at QUORUM. Of

@@ -9,6 +9,7 @@ import (
 
 	"kvd/cmd/kvprove/testnode"
 	"kvd/lsm"
+	"kvd/replication/internal/core"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -27,7 +28,7 @@ func TestUncachedRequestsOfAMemberOverlap(t *testing.T) {
 			reqs = append(reqs, op.AppendTo(nil))
 		}
 		resps = make([][]byte, testnode.ColdKeys)
-		l.nodes[0].callCoreAll(time.Now().Add(testnode.HangTimeout), reqs, resps, nil)
+		l.nodes[0].callCoreAll(time.Now().Add(testnode.HangTimeout), core.Ordinary, reqs, resps, nil)
 		return resps
 	}
 	put := func(prefix string) {

@@ -73,7 +73,11 @@ func (s *syncer) run(ctx context.Context) {
 		}
 
 		group = s.take(group)
+		number := s.loop.replica.BeginSync()
 		err := s.store.Sync(s.durability)
+		if err == nil && s.durability == lsm.Sync {
+			s.loop.replica.EndSync(number)
+		}
 		events = events[:0]
 		for _, w := range group {
 			s.memory.finish(w)

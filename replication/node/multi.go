@@ -20,8 +20,19 @@ import (
 // discards a response that does not fit in space as soon as it arrives.
 type ExecuteFunc func(ctx context.Context, reqs, resps [][]byte, space *ResponseSpace)
 
-// ServeMulti serves a multi-key request with the function for its kind.
-func (n *Node) ServeMulti(ctx context.Context, msg, dst []byte, read, write ExecuteFunc) []byte {
+// MultiFuncs execute the elements of multi-key requests.
+type MultiFuncs struct {
+	Read, Write ExecuteFunc
+	// ReadSmall is optional. It gets the first maxSmallReads reads at once, and leaves those
+	// without a response whose values may be large.
+	ReadSmall ExecuteFunc
+}
+
+// maxSmallReads covers a request of the Go client.
+const maxSmallReads = 128
+
+// ServeMulti serves a multi-key request with the functions for its kind.
+func (n *Node) ServeMulti(ctx context.Context, msg, dst []byte, f MultiFuncs) []byte {
 	reqs, err := wire.DecodeMulti(msg)
 	if err != nil {
 		n.Counters.Malformed.Add(1)
@@ -30,9 +41,9 @@ func (n *Node) ServeMulti(ctx context.Context, msg, dst []byte, read, write Exec
 	kind := wire.Kind(msg[0])
 	resps := make([][]byte, len(reqs))
 	if kind == wire.KindMultiWrite {
-		write(ctx, reqs, resps, nil)
+		f.Write(ctx, reqs, resps, nil)
 	} else {
-		readInWaves(standalone.WithReadLimit(ctx, wire.MaxMultiBytes), reqs, resps, read)
+		readInWaves(standalone.WithReadLimit(ctx, wire.MaxMultiBytes), reqs, resps, f)
 	}
 	return wire.AppendMultiResponse(dst, kind, resps)
 }
@@ -70,19 +81,36 @@ const (
 // a value is unknown until it has been read, so the reads start in waves that are expected to fit,
 // judging by the previous wave of the same request. No wave starts after half of the time, because
 // its reads might time out, whereas the client repeats omitted reads with a timeout of their own.
-func readInWaves(ctx context.Context, reqs, resps [][]byte, read ExecuteFunc) {
+func readInWaves(ctx context.Context, reqs, resps [][]byte, f MultiFuncs) {
 	space := ResponseSpace{lease: budget.LeaseOf(ctx)}
 	space.Store(wire.MaxMultiBytes)
 	halfTime := time.Now().Add(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)) / 2)
-	for n := firstWaveKeys; len(reqs) > 0 && space.Load() > 0; {
-		n = min(n, len(reqs))
+	if n := min(len(reqs), maxSmallReads); f.ReadSmall != nil && n > 0 {
+		f.ReadSmall(ctx, reqs[:n], resps[:n], &space)
+	}
+
+	var unread []int
+	for i := range resps {
+		if resps[i] == nil {
+			unread = append(unread, i)
+		}
+	}
+	for n := firstWaveKeys; len(unread) > 0 && space.Load() > 0; {
+		n = min(n, len(unread))
+		wave := make([][]byte, 2*n) // the requests, and then their responses
+		for j, i := range unread[:n] {
+			wave[j] = reqs[i]
+		}
 		before := space.Load()
-		read(ctx, reqs[:n], resps[:n], &space)
+		f.Read(ctx, wave[:n], wave[n:], &space)
+		for j, i := range unread[:n] {
+			resps[i] = wave[n+j]
+		}
 		if time.Now().After(halfTime) {
 			return
 		}
-		reqs = reqs[n:]
-		resps = resps[n:]
+
+		unread = unread[n:]
 		left := max(space.Load(), 0)
 		mean := max((before-left)/int64(n), 1)
 		n = min(max(int(left/mean), 1), waveGrowth*n, maxWaveKeys)

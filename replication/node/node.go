@@ -172,7 +172,8 @@ func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		case wire.KindSnapshot:
 			return n.serveSnapshot(ctx, req, dst), nil
 		case wire.KindMultiRead, wire.KindMultiWrite:
-			return n.ServeMulti(ctx, req, dst, n.serveOps, n.serveWrites), nil
+			f := MultiFuncs{Read: n.serveOps, Write: n.serveWrites}
+			return n.ServeMulti(ctx, req, dst, f), nil
 		case wire.KindRing: // clients of all releases recognize a standalone node by this error
 			err := &wire.MessageError{Kind: wire.KindRing, Reason: "a standalone node has no ring"}
 			return wire.AppendError(dst, err), nil

@@ -33,6 +33,9 @@ func PartitionOf(key []byte) Partition {
 	return Partition(xxhash.Sum64(Tag(key)) >> (64 - partitionBits))
 }
 
+// PartitionOfHash returns the partition for a [KeyHash].
+func PartitionOfHash(hash uint64) Partition { return Partition(hash >> (64 - partitionBits)) }
+
 // KeyHash returns the hash of a key. The first ten bits select its partition, and the next eight
 // its Merkle tree leaf.
 //

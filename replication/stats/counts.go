@@ -37,6 +37,10 @@ type Counts struct {
 	Forwarded  uint64 // requests forwarded to another node
 	Shared     uint64 // reads that reused the responses of another read
 	Siblings   uint64 // reads that returned more than one value
+
+	Settled         uint64 // keys that were read from one replica, on whose stamp a majority agreed
+	Unsettled       uint64 // keys of quorum reads that needed their replication mode instead
+	SnapshotRetries uint64 // rounds that snapshots repeated, because a key had changed
 }
 
 // AddCounts adds the counters of n to sum.
@@ -77,4 +81,7 @@ func AddCounts(sum, n *Counts) {
 	sum.Forwarded += n.Forwarded
 	sum.Shared += n.Shared
 	sum.Siblings += n.Siblings
+	sum.Settled += n.Settled
+	sum.Unsettled += n.Unsettled
+	sum.SnapshotRetries += n.SnapshotRetries
 }

@@ -55,14 +55,17 @@ type Counters struct {
 const bucketParts = 4
 
 // Record counts one completed request.
-func (c *Counters) Record(took time.Duration, ok bool) {
+func (c *Counters) Record(took time.Duration, ok bool) { c.RecordEach(1, took, ok) }
+
+// RecordEach counts n requests that have completed together.
+func (c *Counters) RecordEach(n int, took time.Duration, ok bool) {
 	if ok {
-		c.ok.Add(1)
+		c.ok.Add(uint64(n))
 	} else {
-		c.failed.Add(1)
+		c.failed.Add(uint64(n))
 	}
-	c.nanos.Add(int64(took))
-	c.buckets[bucketOf(took)][partOf(took)].Add(1)
+	c.nanos.Add(int64(n) * int64(took))
+	c.buckets[bucketOf(took)][partOf(took)].Add(uint64(n))
 }
 
 // bucketOf returns the first bucket whose bound is at or above d.

@@ -11,8 +11,8 @@ import (
 )
 
 // Txn is the transaction of a KindTransact request. If all checks are met, its writes are applied
-// atomically. Its keys must be in linearizable buckets and, in a cluster, in one partition. A
-// transaction without writes is a read, so it may be repeated after any failure.
+// atomically. Its keys must be in linearizable buckets and, if it writes to a cluster, in one
+// partition. A transaction without writes is a read, so it may be repeated after any failure.
 type Txn struct {
 	Checks []Check
 	Reads  [][]byte
@@ -22,6 +22,12 @@ type Txn struct {
 	// 500 ms in total. Between distant replicas, a hold lasts four round trips. A hold only reduces
 	// conflicts, and guarantees nothing.
 	Hold bool
+
+	// ReadHold, unless it is 0, asks the leader to defer all writes to the keys in Reads, until a
+	// transaction with the same number and EndsReadHold, which reads nothing. Only a member may
+	// send either, at the newest feature level; see package settled.
+	ReadHold     uint64
+	EndsReadHold bool
 }
 
 // Check is a condition on one key. If, Have and At are as in a [Change].
@@ -181,10 +187,11 @@ func (t *Txn) CheckTag() error {
 			return crossTag(first, key)
 		}
 	}
-	return t.checkPartition()
+	return t.CheckPartition()
 }
 
-func (t *Txn) checkPartition() error {
+// CheckPartition returns ErrCrossTag unless all keys are in one partition.
+func (t *Txn) CheckPartition() error {
 	first := t.firstKey()
 	part := ring.PartitionOf(first)
 	for key := range t.Keys() {
@@ -193,6 +200,17 @@ func (t *Txn) checkPartition() error {
 		}
 	}
 	return nil
+}
+
+// SpansPartitions reports whether CheckPartition would fail.
+func (t *Txn) SpansPartitions() bool {
+	part := ring.PartitionOf(t.firstKey())
+	for key := range t.Keys() {
+		if ring.PartitionOf(key) != part {
+			return true
+		}
+	}
+	return false
 }
 
 func crossTag(a, b []byte) error {

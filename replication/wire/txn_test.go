@@ -63,7 +63,8 @@ func TestTxnLimits(t *testing.T) {
 		cluster, standalone error
 	}{
 		"empty":          {&Txn{}, ErrBadRequest, ErrBadRequest},
-		"two partitions": {&Txn{Reads: [][]byte{txnA, txnB}}, ErrCrossTag, nil},
+		"two partitions": {&Txn{Reads: [][]byte{txnA}, Writes: []TxnWrite{{Key: txnB}}}, ErrCrossTag, nil},
+		"only reads":     {&Txn{Reads: [][]byte{txnA, txnB}}, nil, nil},
 		"most keys":      {reads(MaxTxnKeys), nil, nil},
 		"many keys":      {reads(MaxTxnKeys + 1), ErrTxnTooLarge, nil},
 		"too many keys":  {reads(MaxStandaloneTxnKeys + 1), ErrTxnTooLarge, ErrTxnTooLarge},

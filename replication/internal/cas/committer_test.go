@@ -190,7 +190,7 @@ func TestTransactionOnLargeValuesIsRefused(t *testing.T) {
 	s.records["a"] = Record{At: makeAt(1, 1), Version: 1, Value: []byte("v")}
 	s.roundTrip()
 	s.Add([]byte("a"), r, 0)
-	r.Txn.fetchedBytes = maxFetchedBytes
+	r.Txn.fetchedBytes = MaxFetchedBytes
 	s.roundTrip()
 	if !errors.Is(r.Err, wire.ErrTxnTooLarge) || r.IsProposed || s.IsBusy() {
 		t.Errorf("error %v, sent %v, busy %v", r.Err, r.IsProposed, s.IsBusy())

@@ -55,12 +55,12 @@ type keyLock struct {
 // entryOverhead bounds the size of an entry in a commit record, apart from its key and value.
 const entryOverhead = 64
 
-// maxFetchedBytes limits the current values of a transaction's keys, which the leader keeps in
+// MaxFetchedBytes limits the current values of a transaction's keys, which the leader keeps in
 // memory even if the transaction only overwrites them.
-const maxFetchedBytes = 256 << 20
+const MaxFetchedBytes = 256 << 20
 
 var errValuesTooLarge = fmt.Errorf("%w: the current values of its keys exceed %d MiB; use fewer "+
-	"keys", wire.ErrTxnTooLarge, maxFetchedBytes>>20)
+	"keys", wire.ErrTxnTooLarge, MaxFetchedBytes>>20)
 
 func (k *keyLock) entryBytes() int { return len(k.name) + len(k.rec.Value) + entryOverhead }
 
@@ -184,7 +184,7 @@ func (c *committer) advanceLock(l *Leader, k *keyLock) {
 		k.err = nil
 		c.failTxns(l, err, func(r *Request) bool { return slices.Contains(k.queue, r) })
 	}
-	if first := k.firstTxn(); first != nil && first.Txn.fetchedBytes > maxFetchedBytes {
+	if first := k.firstTxn(); first != nil && first.Txn.fetchedBytes > MaxFetchedBytes {
 		c.failTxns(l, errValuesTooLarge, func(r *Request) bool { return r == first })
 	}
 

@@ -57,6 +57,25 @@ const maxReadBytes = 4 << 20
 var errReadsTooLarge = fmt.Errorf("%w: the values that it reads exceed %d bytes; read fewer keys",
 	wire.ErrTxnTooLarge, maxReadBytes)
 
+// CheckReadSize returns an error if a transaction may not return these states.
+func CheckReadSize(reads []wire.KeyState) error {
+	size := int64(0)
+	for i := range reads {
+		size += int64(len(reads[i].Value))
+	}
+	if size > maxReadBytes {
+		return errReadsTooLarge
+	}
+	return nil
+}
+
+// Meets evaluates a check, which has the same meaning as the condition of a single-key write.
+func Meets(s *wire.KeyState, c *wire.Check) bool {
+	probe := Request{Write: wire.Change{If: c.If, Have: c.Have, At: c.At},
+		Outcome: wire.Outcome{Version: s.Version}, Revision: s.Revision}
+	return probe.conditionHolds(&Record{At: At(s.Version), Value: s.Value})
+}
+
 // checkTxn evaluates the reads and the checks of a transaction, and reports whether its writes may
 // be applied. Otherwise it sets r.Err. recordOf must not return an expired value.
 func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool {
@@ -67,14 +86,11 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 	t.Result.Reads = nil
 	t.Result.Writes = nil
 
-	size := int64(0)
 	for _, key := range t.Reads {
 		rec := recordOf(key)
-		t.Result.Reads = append(t.Result.Reads, rec.state(r.Generation, r.ShowsExpiry))
-		size += int64(len(rec.Value))
+		t.Result.Reads = append(t.Result.Reads, rec.State(r.Generation, r.ShowsExpiry))
 	}
-	if size > maxReadBytes {
-		r.Err = errReadsTooLarge
+	if r.Err = CheckReadSize(t.Result.Reads); r.Err != nil {
 		return false
 	}
 
@@ -85,12 +101,8 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 			return false
 		}
 
-		// A check has the same meaning as the condition of a single-key write.
 		rec := recordOf(c.Key)
-		state := rec.state(r.Generation, r.ShowsExpiry)
-		probe := Request{Write: wire.Change{If: c.If, Have: c.Have, At: c.At},
-			Outcome: wire.Outcome{Version: state.Version}, Revision: state.Revision}
-		if !probe.conditionHolds(&rec) {
+		if state := rec.State(r.Generation, r.ShowsExpiry); !Meets(&state, &c) {
 			r.Err = &wire.CheckError{Index: i, TxnResult: t.Result}
 			return false
 		}
@@ -107,15 +119,15 @@ func (t *Txn) write(i int, at At) Record {
 		rec.Expires = t.Expiries[i]
 		rec.HidesExpiry = w.HidesExpiry
 	}
-	state := rec.state(0, false) // a record that exists or is a tombstone needs no generation
+	state := rec.State(0, false) // a record that exists or is a tombstone needs no generation
 	state.Value = nil
 	t.Result.Writes = append(t.Result.Writes, state)
 	return rec
 }
 
-// state returns the record as a transaction reports it.
+// State returns the record as a transaction reports it.
 // For the arguments, see [Record.Revision] and [Record.VisibleExpiry].
-func (r *Record) state(generation uint64, showsExpiry bool) wire.KeyState {
+func (r *Record) State(generation uint64, showsExpiry bool) wire.KeyState {
 	s := wire.KeyState{Revision: r.Revision(generation)}
 	if r.Exists() {
 		s.Value = r.Value

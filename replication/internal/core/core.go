@@ -13,9 +13,9 @@ import (
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/member/topology"
+	"kvd/replication/internal/settled"
 	"kvd/replication/ring"
 	"kvd/replication/stats"
-	"kvd/replication/wire"
 )
 
 // Core connects the subsystems of a cluster member and dispatches events to them. Step runs the
@@ -38,6 +38,7 @@ type Core struct {
 	Shards [1 + env.DataShards]*Shard // by number
 	modes  modeList
 
+	settledBackoff  settled.Backoff
 	publishedCaches atomic.Pointer[parsedCaches] // see Caches
 
 	batch Batch // of Step
@@ -70,8 +71,8 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 	catchUp := &c.Repair.CatchUp
 	c.addModes(env.Guards{Gate: gate, CatchUp: catchUp, Backoff: &c.Repair.Backoff})
 
-	c.Topology.Init(e, topology.Hooks{PlacementChanged: c.placementChanged, Serve: c.serveAgain},
-		catchUp, c.Linear)
+	hooks := topology.Hooks{PlacementChanged: c.placementChanged, Serve: c.serveInOwnShard}
+	c.Topology.Init(e, hooks, catchUp, c.Linear)
 
 	if o.Guard == nil {
 		o.Guard = access.NewGuard(nil)
@@ -268,14 +269,6 @@ func (c *Core) cacheFull(from ring.NodeID, _ *env.Message) {
 func (c *Core) checkpoint(from ring.NodeID, m *env.Message) {
 	c.Env.Effects = append(c.Env.Effects,
 		env.Effect{Kind: env.EffectCheckpoint, To: from, Message: bytes.Clone(m.Body)})
-}
-
-// serveAgain returns a request to its data shard, after it has waited in the control shard; see
-// topology.Gate.
-func (c *Core) serveAgain(from env.Origin, raw []byte, deadline time.Duration) {
-	op, err := wire.DecodeOp(raw)
-	number := shardOfOp(&op)
-	c.Env.Post(number, func() { c.Shards[number].serve(from, &op, err, raw, deadline) })
 }
 
 // linearShards implements repair.Linear. The leader of a partition is in its data shard.

@@ -8,6 +8,7 @@ import (
 	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/settled"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -27,11 +28,10 @@ type clientRequest struct {
 	token    uint64
 	deadline time.Duration
 	raw      []byte
-	op       wire.Op // aliases raw
-	err      error   // of decoding
-	// isAccepted is set if the request is part of a front end's command that this node has already
-	// admitted. Overload then does not reject it; see Shard.request.
-	isAccepted bool
+	op       wire.Op         // aliases raw
+	err      error           // of decoding
+	vector   *settled.Vector // replaces raw; op then has only its first key
+	handling Handling
 }
 
 // inbox decodes the events of a batch and sorts them by shard, without any lock. The events of one
@@ -48,6 +48,10 @@ type inbox struct {
 	requests []clientRequest
 
 	chunk []byte // see keep
+
+	// See readShardFor.
+	readShard uint8
+	reads     int
 }
 
 // Add queues an event. A Message must remain valid until its shard has run.
@@ -57,7 +61,7 @@ func (in *inbox) Add(now env.Instant, e *env.Event) {
 		in.pending |= 1 << env.Control
 		in.addDue(now)
 	case env.EventRequest:
-		in.AddRequest(e.Token, e.Request, e.Deadline, false) // overload may reject it
+		in.AddRequest(e.Token, e.Request, e.Deadline, Ordinary)
 	case env.EventMessage:
 		in.AddMessage(e.From, e.Message)
 	case env.EventWork:
@@ -91,14 +95,30 @@ func (in *inbox) AddTasks(tasks []env.Task) {
 	}
 }
 
-// AddRequest queues a copy of a client request. If isAccepted is set, Config.MaxPending does not
-// reject it.
-func (in *inbox) AddRequest(token uint64, req []byte, deadline time.Duration, isAccepted bool) {
-	in.requests = append(in.requests,
-		clientRequest{token: token, deadline: deadline, isAccepted: isAccepted})
+// Handling says how a client request is admitted and served.
+type Handling uint8
+
+const (
+	Ordinary Handling = iota
+	// Accepted is for a part of a command that has been admitted. Config.MaxPending does not reject
+	// it.
+	Accepted
+	// OnlySettled refuses a read as overloaded unless its key is settled, and thus small.
+	OnlySettled
+	// NotSettled is for a read that OnlySettled has refused.
+	NotSettled
+)
+
+// AddRequest queues a copy of a client request.
+func (in *inbox) AddRequest(token uint64, req []byte, deadline time.Duration, h Handling) {
+	in.requests = append(in.requests, clientRequest{token: token, deadline: deadline, handling: h})
 	r := &in.requests[len(in.requests)-1]
 	r.raw = in.keep(req)
 	r.op, r.err = wire.DecodeOp(r.raw)
+	if r.maySettle() {
+		in.put(in.readShardFor(r.op.Key, 1), input{request: r})
+		return
+	}
 	in.put(shardOfOp(&r.op), input{request: r})
 }
 
@@ -169,6 +189,7 @@ func (in *inbox) done(shard uint8) {
 		in.messages = in.messages[:0]
 		in.requests = in.requests[:0]
 		in.size = 0
+		in.reads = 0
 	}
 }
 
@@ -204,9 +225,10 @@ func shardOfOp(op *wire.Op) uint8 {
 func shardOfMessage(m *env.Message) uint8 {
 	switch m.Kind {
 	case env.MsgWrite, env.MsgRead, env.MsgScan, env.MsgScanDigest, env.MsgScanSpan,
-		env.MsgConfirm, env.MsgPing:
+		env.MsgConfirm, env.MsgPing, env.MsgStamps, env.MsgTouches:
 		return env.Stateless
-	case env.MsgWriteAck, env.MsgReadAck, env.MsgPage, env.MsgPageDigest, env.MsgForwarded:
+	case env.MsgWriteAck, env.MsgReadAck, env.MsgPage, env.MsgPageDigest, env.MsgForwarded,
+		env.MsgStamped:
 		return env.ShardOfID(m.ID)
 	case env.MsgSearch, env.MsgCompleteCommit:
 		return env.ShardOf(m.Part)

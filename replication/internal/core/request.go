@@ -31,12 +31,12 @@ func originOf(node ring.NodeID, token uint64, op *wire.Op) env.Origin {
 }
 
 // request admits a client request, or rejects it if too many are in flight. A request that is part
-// of a command that has already been admitted (isAccepted) is never rejected. It counts toward the
+// of a command that has already been admitted (Accepted) is never rejected. It counts toward the
 // limit too, so that new requests are rejected in its place.
 func (s *Shard) request(r *clientRequest) {
 	from := originOf("", r.token, &r.op)
 	isAdmitted := s.Env.Admit(from)
-	if !isAdmitted && !r.isAccepted {
+	if !isAdmitted && r.handling != Accepted {
 		s.Env.Counts.Overloaded++
 		s.Env.Reject(from, wire.ErrOverloaded)
 		return
@@ -48,37 +48,64 @@ func (s *Shard) request(r *clientRequest) {
 	if r.op.Kind != wire.KindRing && r.op.Kind != wire.KindAwait {
 		s.Env.NoteDeadline(deadline)
 	}
-	s.serve(from, &r.op, r.err, r.raw, deadline)
+
+	switch {
+	case r.op.Txn != nil && r.op.Txn.ReadHold != 0:
+		s.Env.Reject(from, &wire.MessageError{Kind: r.op.Kind, Reason: "only members hold keys"})
+	case r.maySettle():
+		s.serveRead(from, r, deadline)
+	case r.handling == OnlySettled:
+		s.Env.Reject(from, wire.ErrOverloaded)
+	default:
+		s.serve(from, &r.op, r.err, r.raw, deadline)
+	}
+}
+
+// serveInOwnShard passes a request that has been admitted to its data shard: one that has waited in
+// the control shard (see topology.Gate), or a read that is not settled.
+func (s *Shard) serveInOwnShard(from env.Origin, raw []byte, deadline time.Duration) {
+	op, err := wire.DecodeOp(raw)
+	number := shardOfOp(&op)
+	s.Env.Post(number, func() { s.core.Shards[number].serve(from, &op, err, raw, deadline) })
+}
+
+// check returns why a request cannot be served, whatever its replication mode.
+func (s *Shard) check(op *wire.Op, deadline time.Duration) error {
+	if err := op.Check(); err != nil {
+		return err
+	}
+
+	// Only linearizable buckets support an attempt, whose outcome the sender can ask for later (see
+	// package attempt), and a capture, which records writes for a mirror (see wire.Op.IsCapture).
+	needsLinearizable := op.Attempt != nil || op.IsCapture
+	switch {
+	case s.Env.IsReverted():
+		return env.ErrReverted
+	case deadline <= s.Env.Now.Since:
+		return context.DeadlineExceeded // it has waited for the shard, or at the gate
+	case s.isMisrouted(op):
+		return &wire.EpochError{Have: op.Epoch, Want: s.Env.Place.Epoch}
+	case op.Kind != wire.KindExplain && len(op.Key) > 0 &&
+		s.Env.Config.Policy(op.Key) == version.Closed:
+		return replica.ErrBucketClosed // it is being changed to or from linearizable
+	case needsLinearizable && !s.Env.IsLinearizable(op.Key):
+		return s.Env.NotLinearizable()
+	}
+	return nil
 }
 
 // serve dispatches a request. op and err are the result of decoding raw, of which serve takes
 // ownership.
 func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadline time.Duration) {
 	if err == nil {
-		err = op.Check()
-	}
-	if err == nil && s.Env.IsReverted() {
-		err = env.ErrReverted
-	}
-	if err == nil && deadline <= s.Env.Now.Since {
-		err = context.DeadlineExceeded // it has waited for the shard, or at the gate
-	}
-	if err == nil && s.isMisrouted(op) {
-		err = &wire.EpochError{Have: op.Epoch, Want: s.Env.Place.Epoch}
-	}
-	// A bucket is closed while it is being changed to or from linearizable.
-	if err == nil && op.Kind != wire.KindExplain && len(op.Key) > 0 &&
-		s.Env.Config.Policy(op.Key) == version.Closed {
-		err = replica.ErrBucketClosed
-	}
-	// Only linearizable buckets support an attempt, whose outcome the sender can ask for later (see
-	// package attempt), and a capture, which records writes for a mirror (see wire.Op.IsCapture).
-	needsLinearizable := op.Attempt != nil || op.IsCapture
-	if err == nil && needsLinearizable && !s.Env.IsLinearizable(op.Key) {
-		err = s.Env.NotLinearizable()
+		err = s.check(op, deadline)
 	}
 	if err != nil {
 		s.Env.Reject(from, err)
+		return
+	}
+	if op.Txn != nil && !op.Changes() && op.Txn.SpansPartitions() {
+		s.serveSnapshot(from, op, deadline)
 		return
 	}
 

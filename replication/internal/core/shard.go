@@ -9,6 +9,7 @@ import (
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/settled"
 	"kvd/replication/ring"
 	"kvd/replication/stats"
 )
@@ -24,6 +25,7 @@ type Shard struct {
 	core      *Core
 	Env       *env.Env
 	Linear    *linear.Mode // the mode of linearizable buckets, also one of router.modes
+	settled   *settled.Reader
 	router    router
 	modesNext time.Duration  // when the modes of a data shard need their next tick
 	served    servedRequests // detects duplicates of forwarded requests; see served.go
@@ -50,6 +52,8 @@ func (s *Shard) addModes(g env.Guards) {
 		Work: env.WorkHandlers{env.ForExplain: s.explainWork,
 			env.ForJob: (*replica.Work).Continue},
 	})
+	s.settled = s.newSettledReader(g.CatchUp)
+	s.router.add(s.settled.Routes())
 	for _, spec := range s.core.modes {
 		mode := spec.New(s.Env, g)
 		s.router.add(mode.Routes())
@@ -67,6 +71,7 @@ func (s *Shard) stepData(now env.Instant, inputs []input, out *env.Output) {
 	s.followView()
 	s.dispatch(inputs)
 	s.Env.WakeDue()
+	s.settled.Flush()
 	if s.Env.Now.Since >= s.modesNext {
 		s.modesNext = s.tickModes()
 	}

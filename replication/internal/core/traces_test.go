@@ -44,10 +44,10 @@ func TestTraceReadRepair(t *testing.T) {
 	context := tr.put(n1, "cart", "apple", nil)
 	tr.begin("A quorum get with a read repair", background...)
 
-	tr.say(`All three owners have cart = "apple", and a get waits for R = 2 of them. The coordinator reads its own
-		object, and asks one other owner for only a digest. The digests are equal.`)
+	tr.say(`All three owners have cart = "apple", and a get waits for R = 2 of them. The coordinator asks one
+		other owner for the stamp of the key's Merkle leaf. That equals its own, so it reads only its own object.`)
 	tr.get(n1, "cart", "apple")
-	tr.want(tr.count("* * read") == 1 && tr.count("n1 * read digest only") == 1, "n1 asks for one digest")
+	tr.want(tr.count("* * read") == 0 && tr.count("n1 * stamps") == 1, "n1 asks for one stamp")
 
 	tr.say(`A put succeeds, although the network loses its message to n3.`)
 	tr.cut(n1, n3)
@@ -55,9 +55,9 @@ func TestTraceReadRepair(t *testing.T) {
 	tr.Net.Heal()
 	tr.wantOrder("n1 n3 write LOST", "n1 client ok")
 
-	tr.say(`The next get goes to n3. The digest differs from its own, so it fetches the object and merges the two.
-		It writes the result to the stale replica, here itself, before it responds. Two owners then have what the
-		client has seen, so no later quorum get can return "apple".`)
+	tr.say(`The next get goes to n3. The stamps differ, and so does the digest of the key. n3 therefore fetches the
+		object and merges the two. It writes the result to the stale replica, here itself, before it responds.
+		Two owners then have what the client has seen, so no later quorum get can return "apple".`)
 	tr.get(n3, "cart", "pear")
 	tr.wantOrder("* n3 read-ack digest", `* n3 read-ack "pear"`, `n3 disk synced "pear"`, "n3 client ok")
 	tr.end("read-repair.txt")
@@ -246,9 +246,9 @@ func TestTraceCompareAndSet(t *testing.T) {
 	tr.wantOrder("* n1 confirmed", "n1 client refused")
 	tr.wantNone("* disk *")
 
-	tr.say(`A read needs the same confirmation.`)
+	tr.say(`A read needs no leader if a majority has the same stamp for the key.`)
 	tr.get(n1, key, "Bob")
-	tr.wantOrder("* n1 confirmed", "n1 client ok")
+	tr.wantOrder("* n1 stamped", "n1 client ok")
 	tr.end("compare-and-set.txt")
 }
 

@@ -7,9 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cespare/xxhash/v2"
-
 	"kvd/replication/internal/cas"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 
@@ -55,13 +54,22 @@ func newRecency(caches func() ring.CacheBuckets, memoryBytes int64) *Recency {
 
 func (r *Recency) now() time.Duration { return time.Since(r.started) }
 
-func (t readTable) slotOf(key []byte) (slot *atomic.Uint64, fingerprint uint64) {
-	hash := xxhash.Sum64(key)
+func (t readTable) slotOf(hash uint64) (slot *atomic.Uint64, fingerprint uint64) {
 	return &t[(hash&timeMask)%uint64(len(t))], hash &^ timeMask
 }
 
 // Touch records a read of a key of any bucket. A nil Recency ignores it.
 func (r *Recency) Touch(key []byte) {
+	if r == nil || r.reads.Load() == nil {
+		return
+	}
+	if _, isCached := r.caches().Of(key); isCached {
+		r.TouchHash(replica.RecencyHash(key))
+	}
+}
+
+// TouchHash implements replica.Recency.
+func (r *Recency) TouchHash(hash uint64) {
 	if r == nil {
 		return
 	}
@@ -69,10 +77,7 @@ func (r *Recency) Touch(key []byte) {
 	if table == nil {
 		return
 	}
-	if _, isCached := r.caches().Of(key); !isCached {
-		return
-	}
-	slot, fingerprint := table.slotOf(key)
+	slot, fingerprint := table.slotOf(hash)
 	// Skip the store if nothing changes. The CPUs that read a hot key can then share the cache
 	// line.
 	if entry := fingerprint | uint64(r.now().Milliseconds()); slot.Load() != entry {
@@ -85,7 +90,7 @@ func (r *Recency) lastRead(key []byte) time.Duration {
 	if table == nil {
 		return 0
 	}
-	slot, fingerprint := table.slotOf(key)
+	slot, fingerprint := table.slotOf(replica.RecencyHash(key))
 	entry := slot.Load()
 	if entry&^timeMask != fingerprint {
 		return 0

@@ -6,4 +6,4 @@ import (
 	"kvd/replication/internal/sim"
 )
 
-func TestMain(m *testing.M) { sim.Main(m) }
+func TestMain(m *testing.M) { sim.MainOfMode(m) }

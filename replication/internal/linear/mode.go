@@ -50,6 +50,7 @@ var Spec = env.ModeSpec{
 	Name:            "linearizable",
 	Serves:          func(_ []byte, p version.Policy) bool { return p == version.Linearizable },
 	New:             newMode,
+	HasSettledReads: true,
 	HasTransactions: true,
 }
 

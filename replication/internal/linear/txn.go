@@ -9,13 +9,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// checkKeys returns an error if a request names a key that a client may not use in this mode. The
+// CheckKeys returns an error if a request names a key that a client may not use in this mode. The
 // key of a commit record is reserved in any request.
 //
 // The dispatcher (package core) has chosen this mode by the bucket of op.Key, so a request for one
 // key needs no further check. The other keys of a transaction may be in other buckets, each of
 // which must be linearizable too.
-func checkKeys(e *env.Env, op *wire.Op) error {
+func CheckKeys(e *env.Env, op *wire.Op) error {
 	if op.Txn == nil {
 		if cas.IsCommitKey(op.Key) {
 			return replica.ErrReservedKey

@@ -46,9 +46,20 @@ func ChangingCluster(t testing.TB, nodes, replicas int) *Cluster {
 	return startQuiet(t, setup)
 }
 
+// presetsBypassSettled is set by MainOfMode.
+var presetsBypassSettled bool
+
+// MainOfMode is Main for the tests of a replication mode. The mode serves all reads of the clusters
+// in this file, because a scenario would test nothing if a settled read took its place.
+func MainOfMode(m *testing.M) {
+	presetsBypassSettled = true
+	Main(m)
+}
+
 // startQuiet starts a cluster on a fast and reliable network, and gives it time to become ready.
 func startQuiet(t testing.TB, setup Setup) *Cluster {
 	setup.Length = time.Second
+	setup.Off.Settled = setup.Off.Settled || presetsBypassSettled
 	setup.Faults = simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}
 	s := New(t, 1, func(c *Setup) { *c = setup })
 	s.Net.Run(5 * time.Second)

@@ -47,10 +47,11 @@ func (s *bankState) total() (sum int) {
 // serializable (T1), and that no transfer is visible in part (T2). T3 demands that, after the
 // faults, every request ends and every key is readable.
 type bankTag struct {
-	keys    [bankKeys][]byte
-	last    [bankKeys]wire.KeyState // what a client has last seen; conditions are based on it
-	history []*bankOp
-	values  map[[2]uint64]string // by key and version
+	keys      [bankKeys][]byte
+	last      [bankKeys]wire.KeyState // what a client has last seen; conditions are based on it
+	history   []*bankOp
+	values    map[[2]uint64]string // by key and version
+	sightings [bankKeys][]sighting
 }
 
 // bank is the workload of TestTransactionSimulation.
@@ -58,14 +59,15 @@ type bank struct {
 	sim      *Cluster
 	tags     []*bankTag
 	serial   int
-	pending  int // requests without a response
+	sentAt   map[string]time.Duration // of each value
+	pending  int                      // requests without a response
 	commands []*bankCommand
 	backup   *backup
 	lagging  *Node // loses half of its Paxos messages; nil if there is none
 }
 
 func newBank(s *Cluster) *bank {
-	b := &bank{sim: s}
+	b := &bank{sim: s, sentAt: map[string]time.Duration{}}
 	for i := range s.Setup.Keys {
 		tag := &bankTag{values: map[[2]uint64]string{}}
 		for k := range tag.keys {
@@ -174,6 +176,9 @@ func (r *bankRequest) write(key, balance int) {
 	r.writes = append(r.writes, key)
 	r.intent.writes[key] = true
 	r.intent.wrote[key] = string(w.Value)
+	if !w.Delete {
+		b.sentAt[string(w.Value)] = b.sim.Net.Now()
+	}
 }
 
 // balance returns the balance that a client has last seen for a key. It may be outdated, so a write
@@ -306,6 +311,9 @@ func (t *bankTag) observe(s *Cluster, key int, state wire.KeyState) {
 		s.Failf("T1: version %d of %s has the values %q and %q",
 			state.Version, t.keys[key], other, value)
 	}
+	if _, isKnown := t.values[at]; !isKnown {
+		t.sightings[key] = append(t.sightings[key], sighting{state.Version, s.Net.Now()})
+	}
 	t.values[at] = value
 	t.last[key] = state
 }
@@ -374,6 +382,13 @@ func (c *client) bankRequest(node *Node) {
 	}
 
 	r := &bankRequest{client: c, tag: b.tags[c.rng.IntN(len(b.tags))]}
+	if s.Setup.Snapshots {
+		if c.rng.IntN(8) > 0 {
+			c.snapshotOrRead(node, r.tag)
+			return
+		}
+		r.tag = b.busyTag(c.rng)
+	}
 	switch c.rng.IntN(8) {
 	case 0:
 		c.scanTag(node, r.tag)

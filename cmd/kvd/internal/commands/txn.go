@@ -22,8 +22,8 @@ If all conditions are met, all writes are applied. Otherwise nothing is written 
 is 4. In both cases, the keys of --get are printed as they were before the writes.
 
 All keys must be in linearizable buckets (see "kvd bucket"), such as the keys that start with
-"atomic/". In a cluster, they must also have the same hash tag, which is the text between the first
-"{" and the next "}".
+"atomic/". To write to a cluster, they must also have the same hash tag, which is the text between
+the first "{" and the next "}".
 
 The --if-*, --get, --put and --del flags can be repeated. In KEY=VALUE, the key ends at the first
 "=". --ttl and --expires apply to every --put.

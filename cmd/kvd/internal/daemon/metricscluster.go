@@ -66,6 +66,12 @@ func (e emitter) clusterCounters(c stats.Counts) {
 			"Reads that queried an additional replica because a replica was slow.", c.Hedged},
 		{"kvd_reads_shared_total", "Reads that were coalesced with identical concurrent reads.",
 			c.Shared},
+		{"kvd_reads_settled_total", "Keys that were read from one replica, with which a majority " +
+			"agreed.", c.Settled},
+		{"kvd_reads_unsettled_total", "Keys of quorum reads that needed their leader or a read " +
+			"of each replica instead.", c.Unsettled},
+		{"kvd_snapshot_retries_total", "Times that a read of several keys was repeated because " +
+			"one had changed.", c.SnapshotRetries},
 		{"kvd_reads_siblings_total", "Reads that returned siblings (several concurrent values).",
 			c.Siblings},
 		{"kvd_read_repairs_total", "Read repairs sent to stale replicas.", c.RepairsSent},

@@ -35,7 +35,7 @@ var statedLimits = map[string][]string{
 		"| {count wire.MaxTxnKeys} of each | {count wire.MaxStandaloneTxnKeys} of each |",
 		"| Keys and values in the request | {size wire.MaxTxnBytes} |",
 		"| Values that are read | {size cas.maxReadBytes} |",
-		"only overwritten | {size cas.maxFetchedBytes} | {size standalone.maxFetchedBytes},",
+		"only overwritten | {size cas.MaxFetchedBytes} | {size standalone.maxFetchedBytes},",
 		"A batch has 1 to {count wire.MaxBatchWrites} writes and at most {size wire.maxBatchBytes}.",
 		"| Values that a transaction reads | {size client.maxRecordedBytes}.",
 

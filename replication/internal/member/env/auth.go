@@ -22,7 +22,7 @@ const deadlineStep = 250 * time.Millisecond
 func (k Kind) mayActForClient() bool {
 	switch k {
 	case MsgWrite, MsgRead, MsgForward, MsgScan, MsgScanDigest, MsgPaxos, MsgConfirm, MsgRegister,
-		MsgJournal, MsgSearch, MsgScanSpan:
+		MsgJournal, MsgSearch, MsgScanSpan, MsgStamps:
 		return true
 	}
 	return false

@@ -169,6 +169,10 @@ func (e *Env) Respond(o Origin, response []byte) {
 		if o.IsAdmin {
 			e.shared.admin.Add(-1)
 		}
+		if w := o.Waiter; w != nil {
+			e.Post(w.Shard, func() { w.Done(response) })
+			return
+		}
 		e.Effects = append(e.Effects,
 			Effect{Kind: EffectRespond, Token: o.Token, Response: response})
 		return
@@ -199,6 +203,14 @@ type Origin struct {
 	IsWrite, IsAdmin bool
 	// IsTimed is set for a forwarded request with a Timing, whose response has one too.
 	IsTimed bool
+	// Waiter is set for a request that an operation of this node makes for a client.
+	Waiter *Waiter
+}
+
+// Waiter receives a response in a step of its shard.
+type Waiter struct {
+	Shard uint8
+	Done  func(response []byte)
 }
 
 // WakeDue wakes the operations whose timers have expired.

@@ -72,10 +72,15 @@ const (
 
 	// MsgHistory detects disks that were reverted to a snapshot (package topology).
 	MsgHistory Kind = 44
+
+	// These serve package settled, and need the newest feature level.
+	MsgStamps  Kind = 45 // requests the stamps of Merkle leaves, and some objects
+	MsgStamped Kind = 46 // a response
+	MsgTouches Kind = 47 // keys of cache buckets that have been read
 )
 
 // Kinds is greater than every built-in kind.
-const Kinds = 45
+const Kinds = 48
 
 // kindNames is indexed by Kind. Three names differ from their constants: "forget" is MsgPurge,
 // "line" is MsgRecovery, and "cas" is MsgPaxos.
@@ -90,6 +95,7 @@ var kindNames = [Kinds]string{
 	MsgCheckpoint: "checkpoint", MsgConfirm: "confirm", MsgJournal: "journal", MsgAwait: "await",
 	MsgCacheFull: "cache-full", MsgPing: "ping", MsgStopping: "stopping", MsgSearch: "search",
 	MsgScanSpan: "scan-span", MsgCompleteCommit: "complete-commit", MsgHistory: "history",
+	MsgStamps: "stamps", MsgStamped: "stamped", MsgTouches: "touches",
 }
 
 // IsBuiltIn reports whether k is one of the kinds above.

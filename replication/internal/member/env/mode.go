@@ -42,6 +42,9 @@ type ModeSpec struct {
 
 	// HasInlineReads lets an owner serve a read at level ONE from its replica, without the mode.
 	HasInlineReads bool
+	// HasSettledReads lets a quorum read return the object on which a majority of the owners agree,
+	// without the mode; see package settled.
+	HasSettledReads bool
 	// HasBatches means that the mode accepts a batch of its own keys.
 	HasBatches bool
 	// HasTransactions means that the mode accepts conditional writes, transactions, and commands

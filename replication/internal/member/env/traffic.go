@@ -18,7 +18,7 @@ import (
 type traffic struct {
 	latency // of requests that need the peer's store
 	// Confirms is the latency of the Confirm messages with which a Paxos leader checks that it
-	// still leads. It is separate, because a Confirm says nothing about the peer's disk.
+	// still leads, and of MsgStamps. It is separate, because neither needs the peer's disk.
 	Confirms latency
 
 	outstanding atomic.Int32    // requests without a response

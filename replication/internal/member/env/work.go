@@ -60,5 +60,7 @@ const (
 	ForScan                      // a page of a client's scan
 	ForPaxos                     // a leader's request to the local acceptor
 	ForExplain                   // the local read of kvd explain
+	ForProbe                     // the objects of a collection; see package settled
+	ForPeerProbe                 // those that a peer's collection wants
 	ForJob                       // the continuation of a replica.Job
 )

@@ -40,6 +40,7 @@ type acceptor struct {
 	disk    uint64 // disk ID; fixed after Replica.SetDisk
 	parts   [ring.Partitions]promiseState
 
+	syncs    syncCounter
 	isPaused atomic.Bool             // see Replica.PauseCommits
 	recency  atomic.Pointer[Recency] // tracks the use of keys for evictions; see floorwork.go
 }
@@ -62,6 +63,11 @@ type promiseState struct {
 	// isStoredWhole reports whether the last promise that was written allows voting, which is its
 	// field Whole; see Replica.EnableVoting. It is guarded by partition.mu.
 	isStoredWhole bool
+
+	// These are for stamps, and are guarded by partition.mu too.
+	commitAt   cas.At  // position of the commit record
+	committing leafSet // see leavesChangedBy
+	unsynced   unsyncedLeaves
 }
 
 // set replaces the promise in memory, and its atomic mirrors. The caller holds partition.mu.
@@ -332,9 +338,11 @@ func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Ac
 		a.objects.countWrites(w, len(changes))
 		a.trees.commit(w.Part, changes, w.WallMillis)
 		for i := range changes {
-			if cas.IsCommitKey(changes[i].key) {
-				rec, _ := cas.RecordOf(changes[i].next)
+			if c := &changes[i]; cas.IsCommitKey(c.key) {
+				rec, _ := cas.RecordOf(c.next)
 				a.parts[w.Part].noteCommit(&rec)
+			} else if len(c.next.Clock) > 0 { // a deleted record was a tombstone, or below a floor
+				a.parts[w.Part].unsynced.add(c.key, &a.syncs)
 			}
 		}
 	}

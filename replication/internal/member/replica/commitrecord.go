@@ -26,6 +26,9 @@ const (
 
 // noteCommit updates s.commit from the stored commit record. The caller holds the partition's lock.
 func (s *promiseState) noteCommit(r *cas.Record) {
+	if r.At != s.commitAt {
+		s.commitAt, s.committing = r.At, leavesChangedBy(r)
+	}
 	switch {
 	case r.At == 0:
 		s.commit.Store(commitAbsent)

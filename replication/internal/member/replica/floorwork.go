@@ -6,6 +6,8 @@ import (
 	"math/bits"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
 	"kvd/lsm"
 	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/floor"
@@ -27,6 +29,8 @@ import (
 type Recency interface {
 	// Touch is called at the partition leader for each key that a client reads.
 	Touch(key []byte)
+	// TouchHash is Touch for the RecencyHash of a key in a cache bucket.
+	TouchHash(hash uint64)
 	// IsRecent reports whether a key was read within the given time.
 	IsRecent(key []byte, idle time.Duration) bool
 	// Accepted is called for each proposal that the local acceptor stores.
@@ -40,6 +44,16 @@ func SetRecency(r *Replica, recency Recency) { r.acceptor.recency.Store(&recency
 func Touch(r *Replica, key []byte) {
 	if recency := r.acceptor.recency.Load(); recency != nil {
 		(*recency).Touch(key)
+	}
+}
+
+// RecencyHash identifies a key for a Recency, also in messages.
+func RecencyHash(key []byte) uint64 { return xxhash.Sum64(key) }
+
+// TouchHash calls [Recency.TouchHash].
+func TouchHash(r *Replica, hash uint64) {
+	if recency := r.acceptor.recency.Load(); recency != nil {
+		(*recency).TouchHash(hash)
 	}
 }
 

@@ -39,7 +39,7 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	}
 
 	switch w.Kind {
-	case WorkRead: // its size is not known yet; the store declines a large object
+	case WorkRead, WorkProbe: // its size is not known yet; the store declines a large object
 	case WorkPaxos:
 		if len(w.Question.Request.Record.Value) > MaxInlineBytes {
 			return false, false
@@ -67,11 +67,21 @@ func Prefetch(db *lsm.DB, all []*Work) {
 	const usualKeyBytes = 64
 	names := make([][]byte, 0, len(all))
 	buffer := make([]byte, 0, len(all)*usualKeyBytes)
+	add := func(part ring.Partition, key []byte) {
+		at := len(buffer)
+		buffer = AppendDataKey(buffer, part, key)
+		names = append(names, buffer[at:])
+	}
 	for _, w := range all {
+		if list := w.probes; list != nil {
+			list.needsPrefetch, list.isPrefetched = false, true
+			for i := range list.all {
+				add(list.all[i].Part, list.all[i].Key)
+			}
+			continue
+		}
 		for i := range w.NumKeys() {
-			at := len(buffer)
-			buffer = AppendDataKey(buffer, w.Part, w.KeyAt(i).Key)
-			names = append(names, buffer[at:])
+			add(w.Part, w.KeyAt(i).Key)
 		}
 	}
 	db.Hooks().Prefetch(names, MaxInlineBytes)

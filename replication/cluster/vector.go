@@ -1,0 +1,79 @@
+package cluster
+
+import (
+	"time"
+
+	"kvd/lsm/budget"
+	"kvd/lsm/kv"
+	"kvd/replication/internal/settled"
+	"kvd/replication/wire"
+)
+
+// Vector is a read of many keys by a front end, and its result. It needs ring.HasNewFeatures.
+type Vector struct {
+	settled.Vector
+	Deadline time.Time
+	Lease    *budget.Lease // is charged Vector.Bytes after a success
+	// Done is called once, by the deadline, on any goroutine, and must not block. After an error,
+	// the node may still use the Vector, so the caller must neither read nor reuse it.
+	Done func(err error)
+}
+
+// ReadVectors passes reads to the core as one batch. It does not block.
+func (c *Cluster) ReadVectors(all []*Vector) {
+	err := c.admission.checkServing()
+	if err == nil && c.workers.isBacklogged() {
+		err = wire.ErrOverloaded
+	}
+
+	now := time.Now()
+	s := c.loop.newStepBatch()
+	started := make([]*Vector, 0, len(all))
+	for _, v := range all {
+		if err := checkVector(v, err); err != nil {
+			v.Done(err)
+			continue
+		}
+		started = append(started, v)
+		s.calls = append(s.calls, pendingCall{kind: wire.KindRead, began: now,
+			moreKeys: len(v.Keys) - 1, respond: func(resp []byte) { c.finishVector(v, resp) }})
+	}
+
+	isOpen := c.calls.register(s)
+	for i, v := range started {
+		if isOpen {
+			s.AddVector(s.tokens[i], &v.Vector, v.Deadline.Sub(c.clock.born))
+		} else {
+			v.Done(wire.ErrDraining)
+		}
+	}
+	c.loop.drive(s)
+}
+
+// checkVector returns why v cannot be read. refusal is why the node reads none.
+func checkVector(v *Vector, refusal error) error {
+	for _, key := range v.Keys {
+		if len(key) == 0 || len(key) > wire.MaxObjectKeyBytes {
+			return &kv.KeySizeError{Bytes: len(key), Max: wire.MaxObjectKeyBytes}
+		}
+	}
+	return refusal
+}
+
+func (c *Cluster) finishVector(v *Vector, resp []byte) {
+	if _, err := wire.DecodeResponse(resp); err != nil {
+		v.Done(err)
+		return
+	}
+
+	if v.Bytes > budget.FreeBytes {
+		v.Lease.Add(v.Bytes) // takes over the node's reservation
+	} else if v.Bytes > 0 && !v.Lease.TryAdd(v.Bytes) {
+		v.Done(budget.ErrExhausted)
+		return
+	}
+	for i, key := range v.Keys {
+		c.node.Counters.Keys.Note(key, len(v.Values[i].Value))
+	}
+	v.Done(nil)
+}

@@ -1,0 +1,46 @@
+package settled
+
+import (
+	"sync/atomic"
+
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+)
+
+// Backoff spares keys that are seldom settled a futile round trip before their ordinary read: hot
+// keys, large values, and the records that a new owner has copied. After each consecutive miss, a
+// group of leaves skips about twice as many attempts. It is safe for concurrent use; a lost update
+// only changes which attempts are made.
+type Backoff struct {
+	groups [ring.Partitions][groupsPerPartition]atomic.Uint32 // misses<<8 | attempts to skip
+}
+
+const (
+	groupsPerPartition = 16
+	maxMisses          = 7
+)
+
+func (b *Backoff) groupOf(l replica.Leaf) *atomic.Uint32 {
+	return &b.groups[l.Part][l.Index%groupsPerPartition]
+}
+
+// skips reports whether the next read of a leaf should make no attempt.
+func (b *Backoff) skips(l replica.Leaf) bool {
+	group := b.groupOf(l)
+	state := group.Load()
+	if uint8(state) > 0 {
+		group.Store(state - 1)
+	}
+	return uint8(state) > 0
+}
+
+// note records the outcome of an attempt.
+func (b *Backoff) note(l replica.Leaf, isSettled bool) {
+	switch group := b.groupOf(l); {
+	case !isSettled:
+		misses := min(group.Load()>>8+1, maxMisses)
+		group.Store(misses<<8 | (1<<(misses-1) - 1))
+	case group.Load() != 0:
+		group.Store(0)
+	}
+}
