@@ -48,8 +48,7 @@ type eachKey struct {
 	cancel      context.CancelFunc
 	needs       frontend.TxnOptions
 	window      *frontend.Window
-	dry         *dryRun            // nil except in check
-	readOptions client.ReadOptions // of fetch
+	dry         *dryRun // nil except in check
 
 	isOffline      bool   // a read fails with errNeedsRead
 	isOneKey       bool   // an access to a second key fails with frontend.ErrSeveralKeys
@@ -107,7 +106,7 @@ func (t *eachKey) widen(wanted, partEach int, send func(n int)) {
 // readNext reads at least the first of keys, and at most width of them.
 func (t *eachKey) readNext(keys [][]byte, width int) (all []client.Values, err error) {
 	t.widen(min(len(keys), width), t.window.BulkRead, func(n int) {
-		all, err = t.store.GetAll(t.ctx, keys[:n], t.readOptions)
+		all, err = t.store.GetAll(t.ctx, keys[:n], client.ReadOptions{})
 	})
 	return all, err
 }
@@ -233,12 +232,7 @@ func (t *eachKey) fetch(keys [][]byte, maxBytes int) {
 
 		size := 0
 		for i := range all {
-			k := t.entryOf(keys[i])
-			t.rememberValues(k, &all[i])
-			if t.readOptions.Detail {
-				k.hasRevision = true
-				k.revision = all[i].Revision
-			}
+			t.rememberValues(t.entryOf(keys[i]), &all[i])
 			for _, value := range all[i].All {
 				size += len(value)
 			}

@@ -75,6 +75,9 @@ func (l *largeReads) areRecent() bool {
 	return at != nil && time.Since(*at) < frontend.StoreTimeout
 }
 
+// isFlooded reports whether a read has failed beside the recent large values.
+func (l *largeReads) isFlooded() bool { return l.hasFlooded.Load() && l.areRecent() }
+
 // share returns how many reads one group may have waiting. It holds their values until the last has
 // arrived, so it gets several only while no other group reads.
 func (l *largeReads) share() int {
@@ -110,8 +113,8 @@ func (g *group) expectsLargeValues() bool {
 // pipeline, where it has the initial width.
 func (g *group) probes() bool {
 	isWrite := func(c frontend.Command) bool { return !c.Options.IsReadOnly }
-	return g.x.large.hasFlooded.Load() && g.width == frontend.MaxConcurrent &&
-		g.x.large.areRecent() && !slices.ContainsFunc(g.commands, isWrite)
+	return g.x.large.isFlooded() && g.width == frontend.MaxConcurrent &&
+		!slices.ContainsFunc(g.commands, isWrite)
 }
 
 // shed makes the reads that have failed wait for their turns, if large values are the likely cause.

@@ -38,7 +38,6 @@ type multi struct {
 	ctx        context.Context
 	commands   frontend.Multi
 	plan       []frontend.Command
-	seen       revisions             // of the keys that the simulation has read; see multireads.go
 	failure    atomic.Pointer[error] // the first failure of the store; no command starts after it
 	hasWritten atomic.Bool           // a command has, or may have, changed a key
 }
@@ -48,8 +47,7 @@ type multi struct {
 func (x *Executor) runMulti(ctx context.Context, c *frontend.Command) error {
 	m := multi{x: x, ctx: ctx, commands: c.Multi, plan: c.Multi.Plan()}
 	if len(m.plan) > 1 || isDivisibleMulti(c) { // a single write checks itself
-		var err error
-		m.seen, err = x.check(ctx, m.plan)
+		err := x.check(ctx, m.plan)
 		c.Options.Meter.Keep(0) // the commands reserve their memory again
 		if err != nil {
 			return err
@@ -98,31 +96,35 @@ func stepsOf(plan []frontend.Command, hasLeaders bool) (steps []step) {
 	return steps
 }
 
-func (m *multi) keysOf(s step) (keys [][]byte) {
-	for _, c := range m.plan[s.from:s.to] {
-		keys = appendKeys(keys, c.Keys)
-	}
-	return keys
-}
-
-// apply runs the steps of the plan. A short MULTI runs them in order, except that consecutive reads
-// may run concurrently; see multireads.go.
+// apply runs the steps of the plan. A short MULTI runs them in order.
 func (m *multi) apply() {
 	steps := stepsOf(m.plan, m.x.hasLeaders())
 	if len(m.plan) > MaxSequential {
 		m.runConcurrently(steps)
 		return
 	}
-
-	for len(steps) > 0 && m.failure.Load() == nil {
-		// shareReads returns how many of the leading reads it has completed. The others run here.
-		reads := m.leadingReads(steps)
-		end := max(len(reads), 1)
-		for _, s := range steps[m.shareReads(reads):end] {
-			m.run(s)
-		}
-		steps = steps[end:]
+	if m.x.hasSnapshots() {
+		steps = joinReads(m.plan, steps)
 	}
+	for _, s := range steps {
+		m.run(s)
+	}
+}
+
+// joinReads joins adjacent steps that only read, so that they share a snapshot.
+func joinReads(plan []frontend.Command, steps []step) (joined []step) {
+	mayWrite := func(c frontend.Command) bool { return !onlyReads(&c) }
+	wasRead := false
+	for _, s := range steps {
+		isRead := !slices.ContainsFunc(plan[s.from:s.to], mayWrite)
+		if isRead && wasRead {
+			joined[len(joined)-1].to = s.to
+		} else {
+			joined = append(joined, s)
+		}
+		wasRead = isRead
+	}
+	return joined
 }
 
 // runConcurrently gives the steps on one hash tag to the same worker, which keeps their order. A
@@ -195,6 +197,9 @@ func (m *multi) executeAlone(c frontend.Command) error {
 
 // executeTogether runs c, which combines the commands of a step, in one transaction.
 func (m *multi) executeTogether(c frontend.Command) error {
+	if !frontend.HaveOneTag(c.Keys) { // see joinReads
+		return m.x.runSnapshot(m.ctx, &c)
+	}
 	return c.Options.Meter.Retry(m.ctx, func() error {
 		return m.x.runAtomic(m.ctx, &c, jobOf(&c, true)) // true: read the declared keys ahead
 	})

@@ -40,9 +40,16 @@ func TestChooseRoute(t *testing.T) {
 			c.change(&command)
 		}
 		for isMember, want := range map[bool]route{false: c.standalone, true: c.member} {
-			if got := chooseRoute(&command, isMember); got != want {
+			if got := chooseRoute(&command, isMember, false); got != want {
 				t.Errorf("%s (member: %v): route %d, want %d", c.name, isMember, got, want)
 			}
+		}
+		want := routeSnapshot
+		if c.member == routePartition {
+			want = routePartition
+		}
+		if got := chooseRoute(&command, true, true); got != want {
+			t.Errorf("%s, with a snapshot: route %d, want %d", c.name, got, want)
 		}
 	}
 }
@@ -53,8 +60,9 @@ type fixedBatch struct {
 	commands []frontend.Command
 }
 
-func (b fixedBatch) Len() int                       { return len(b.commands) }
-func (b fixedBatch) Command(i int) frontend.Command { return b.commands[i] }
+func (b fixedBatch) Len() int                        { return len(b.commands) }
+func (fixedBatch) ListReads(*frontend.ReadList) bool { return false }
+func (b fixedBatch) Command(i int) frontend.Command  { return b.commands[i] }
 
 // batchOf parses commands that are separated by semicolons. Each is a name and its keys.
 func batchOf(pipeline string) (b fixedBatch) {

@@ -25,7 +25,7 @@ import (
 type localCaller struct {
 	cluster.LocalCaller
 	store    *clusterStore
-	queue    Queue
+	queue    Queue[Request]
 	inFlight atomic.Int32 // the calls that have joined the queue
 }
 
@@ -90,9 +90,9 @@ func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst 
 	// other calls can join.
 	switch isFirst := l.queue.Add(&c.Request); {
 	case isFirst && isAlone: // no other call is in flight, so a yield would only add delay
-		l.queue.Submit(l.store)
+		l.queue.Submit(l.store.Start)
 	case isFirst:
-		l.queue.Gather(l.store)
+		l.queue.Gather(l.store.Start)
 	}
 	c.ended.Wait()
 	return c.response

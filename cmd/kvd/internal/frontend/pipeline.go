@@ -68,7 +68,7 @@ type Protocol[R any] interface {
 }
 
 // Batch is a sequence of pipelined key commands. The Executor executes a non-empty prefix of them,
-// either with Transact, or with Command and Complete.
+// either with Transact, with ListReads and View, or with Command and Complete.
 type Batch interface {
 	// Meter returns the meter that accounts for the memory that the commands use.
 	Meter() *memory.Meter
@@ -77,6 +77,14 @@ type Batch interface {
 	// KeepFirst drops all commands but the first, and reports whether there were others. It does
 	// nothing if the commands must be atomic.
 	KeepFirst() bool
+
+	// ListReads adds the keys of the first commands to list, as far as each of them only reads one
+	// key, or several independently. It reports whether no other command ends the list. Len must be
+	// greater than 1.
+	ListReads(list *ReadList) (isWhole bool)
+	// View executes a prefix of the listed commands in t, and writes the replies. It stops at a
+	// step that fails with localtxn.ErrWouldBlock, and reports whether it has executed any.
+	View(t Txn) bool
 
 	// Len returns how many units of execution Command can return. A MULTI is one.
 	Len() int

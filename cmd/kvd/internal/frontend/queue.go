@@ -7,15 +7,15 @@ import (
 
 // Queue gathers the requests of all connections, so that they reach a store as one batch. They then
 // share the work of the node's replication core, the packets to other nodes, and the syncs.
-type Queue struct {
+type Queue[R any] struct {
 	mu       sync.Mutex
-	requests []*Request
-	unused   []*Request // an empty buffer, or nil
+	requests []*R
+	unused   []*R // an empty buffer, or nil
 }
 
 // Add queues a request, and reports whether the queue was empty. If it was, the caller must arrange
 // for a call of Submit or Gather. Otherwise the caller that added the first request does so.
-func (q *Queue) Add(r *Request) (isFirst bool) {
+func (q *Queue[R]) Add(r *R) (isFirst bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.requests = append(q.requests, r)
@@ -24,14 +24,14 @@ func (q *Queue) Add(r *Request) (isFirst bool) {
 
 // Submit starts all queued requests. It does not block, and concurrent calls process their batches
 // in parallel.
-func (q *Queue) Submit(to Store) {
+func (q *Queue[R]) Submit(start func([]*R)) {
 	q.mu.Lock()
 	requests := q.requests
 	q.requests = q.unused
 	q.unused = nil
 	q.mu.Unlock()
 	if len(requests) > 0 {
-		to.Start(requests)
+		start(requests)
 	}
 	clear(requests)
 	q.mu.Lock()
@@ -41,7 +41,7 @@ func (q *Queue) Submit(to Store) {
 
 // Gather is Submit for a connection that has its own goroutine. It first lets the other connections
 // that have input add their requests.
-func (q *Queue) Gather(to Store) {
+func (q *Queue[R]) Gather(start func([]*R)) {
 	runtime.Gosched()
-	q.Submit(to)
+	q.Submit(start)
 }

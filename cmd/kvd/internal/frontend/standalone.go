@@ -6,6 +6,7 @@ import (
 
 	"kvd/lsm/budget"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/localtxn"
 	"kvd/replication/node"
 	"kvd/replication/wire"
@@ -37,6 +38,12 @@ func (c nodeCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 }
 
 func (nodeCaller) Close() error { return nil }
+
+func (standaloneStore) ReadVectors(all []*cluster.Vector) {
+	for _, v := range all {
+		v.Done(client.ErrNoCluster)
+	}
+}
 
 // Start serves the reads of data in memory at once, and refuses the other reads. The writes share
 // one request, and thus one sync.

@@ -40,13 +40,15 @@ import (
 )
 
 // Store is the data store that a front end serves. Its methods are safe for concurrent use, and
-// all but Start, Guess and Now are those of client.ClusterClient.
+// all but Start, Guess, ReadVectors and Now are those of client.ClusterClient.
 type Store interface {
 	// Start makes one attempt of each request, as one batch. It does not block, and does not retain
 	// the slice. A request that needs Get or Put instead fails with client.ErrOverloaded.
 	Start(requests []*Request)
 	// Guess returns the unconfirmed state of a key in the local replica; see cluster.Cluster.Guess.
 	Guess(key []byte, lease *budget.Lease) (h localtxn.Held, ok bool)
+	// ReadVectors is cluster.Cluster.ReadVectors. A standalone node refuses it.
+	ReadVectors(all []*cluster.Vector)
 	// Now returns the time by which values expire; see node.Node.Now.
 	Now() time.Time
 	Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error)
@@ -109,6 +111,8 @@ type clusterStore struct {
 	// refuses writes with an expiry until one has gone through Put, which sets knowsExpiry.
 	knowsExpiry atomic.Bool
 }
+
+func (c *clusterStore) ReadVectors(all []*cluster.Vector) { c.cluster.ReadVectors(all) }
 
 func (c *clusterStore) Now() time.Time { return c.cluster.Node().Now() }
 

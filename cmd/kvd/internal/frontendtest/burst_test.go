@@ -62,7 +62,7 @@ func servesPerSecond(writes int) func(int, storeCall) *fault {
 	turn := make(chan struct{}, 1)
 	return func(_ int, call storeCall) *fault {
 		cost := time.Second / time.Duration(writes)
-		if call.method == "Get" {
+		if call.method == "Get" || call.method == furtherKey {
 			cost /= 3
 		}
 		turn <- struct{}{}

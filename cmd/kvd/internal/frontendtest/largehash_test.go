@@ -73,7 +73,8 @@ func TestSweeperOnThreeNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var isRootUnreadable atomic.Bool
 		c := startCluster(t, 1, 3, func(_ int, call storeCall) *fault {
-			if isRootUnreadable.Load() && call.method == "Get" && !ring.IsCompanion([]byte(call.key)) {
+			if isRootUnreadable.Load() && (call.method == "Get" || call.method == furtherKey) &&
+				!ring.IsCompanion([]byte(call.key)) {
 				return noQuorum
 			}
 			return nil

@@ -171,7 +171,6 @@ func TestReadsOfAMultiKeepTheirOrder(t *testing.T) {
 
 		for range 100 {
 			got := reader.multi(series(keys, "GET k#")...).results()
-			byNumber := func(a, b string) int { return number(a) - number(b) }
 			if len(got) != keys || !slices.IsSortedFunc(got, byNumber) {
 				t.Errorf("got %q", got)
 				break

@@ -11,6 +11,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/localtxn"
 	"kvd/replication/wire"
 )
@@ -50,6 +51,19 @@ func (s *widthStore) Start(requests []*frontend.Request) {
 		}
 	}
 	s.Store.Start(valid)
+}
+
+func (s *widthStore) ReadVectors(all []*cluster.Vector) {
+	for _, v := range all {
+		s.record("vector", len(v.Keys))
+	}
+	faulty := faultyStore{Store: s.Store, inject: func(c storeCall) *fault {
+		if c.key == "atomic/bad" {
+			return overloaded
+		}
+		return nil
+	}}
+	faulty.ReadVectors(all)
 }
 
 func (s *widthStore) Get(ctx context.Context, key []byte, o client.ReadOptions) (client.Values, error) {
@@ -93,16 +107,16 @@ func TestCommandsShareMultiKeyRequests(t *testing.T) {
 		request, reply, calls string
 	}{
 		{viaRedis, numbered("SET k# v#\r\n"), numbered("+OK\r\n"), batches},
-		{viaRedis, numbered("GET k#\r\n"), numbered("$3\r\nv#\r\n"), batches},
-		{viaRedis, numbered("HGET h# f\r\n"), numbered("$-1\r\n"), batches},
+		{viaRedis, numbered("GET k#\r\n"), numbered("$3\r\nv#\r\n"), "vector90"},
+		{viaRedis, numbered("HGET h# f\r\n"), numbered("$-1\r\n"), "vector90"},
 		// A command that is not plain runs beside those that are.
 		{viaRedis, "GET k10\r\nINCR n\r\nSET k11 1\r\nZCARD z\r\n", "$3\r\nv10\r\n:1\r\n+OK\r\n:0\r\n", "start3"},
 		{viaRedis, "MSET" + numbered(" k# w#") + "\r\n", "+OK\r\n", "put64 put26"},
-		{viaRedis, "MGET" + numbered(" k#") + "\r\n", "*90\r\n" + numbered("$3\r\nw#\r\n"), "get16 get64 get10"},
+		{viaRedis, "MGET" + numbered(" k#") + "\r\n", "*90\r\n" + numbered("$3\r\nw#\r\n"), "vector90"},
 		{viaMemcached, numbered("set k# 0 0 3\r\nx#\r\n"), numbered("STORED\r\n"), batches},
 		{viaMemcached, "get" + numbered(" k#") + "\r\n", numbered("VALUE k# 0 3\r\nx#\r\n") + "END\r\n",
-			batches},
-		{viaMemcached, "get {t}a {t}b {t}a\r\n", "END\r\n", "start3"},
+			"vector90"},
+		{viaMemcached, "get {t}a {t}b {t}a\r\n", "END\r\n", "vector2"},
 		// Commands on one key keep their order, and an expiry in the past deletes the key.
 		{viaRedis, "SET a 1\r\nSET b 2 EX 100\r\nSET k10 3 PXAT 1\r\nGET a\r\nEXISTS k10\r\nSET a 4\r\n",
 			"+OK\r\n+OK\r\n+OK\r\n$1\r\n1\r\n:0\r\n+OK\r\n", "start3 start2 start1"},

@@ -33,6 +33,7 @@ type batch struct {
 	meter     memory.Meter
 	txn       frontend.Metered // kept here to avoid an allocation
 	parts     *parts           // set by Command
+	reads     int              // the requests of which ListReads has listed keys
 	progress
 }
 

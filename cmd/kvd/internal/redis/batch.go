@@ -35,6 +35,7 @@ type batch struct {
 	isStale       bool          // a watched key has changed, so nothing was executed
 	err           error         // why the batch as a whole failed
 
+	reads          int    // the requests that ListReads has listed
 	hasStoreFailed bool   // the reply of a request is a store failure
 	parts          *parts // set from the first call of Command until Complete
 }

@@ -88,12 +88,21 @@ func (b *batch) storeKeys() (keys [][]byte) {
 		keys = append(keys, w.key)
 	}
 	prefix := b.call.prefix
+	var buffer []byte
 	for i := range b.reqs {
 		r := &b.reqs[i]
 		first, last := r.keys.span(r.args)
+		keys = slices.Grow(keys, last-first+1)
 		for j := first; j <= last; j += r.keys.step {
 			if n := len(keys); n == 0 || !bytes.Equal(keys[n-1][len(prefix):], r.args[j]) {
-				keys = append(keys, slices.Concat(prefix, r.args[j]))
+				size := len(prefix) + len(r.args[j])
+				if size > cap(buffer) {
+					const chunkBytes = 4 << 10
+					buffer = make([]byte, 0, max(size, min(size*(last-j+1), chunkBytes)))
+				}
+				buffer = append(append(buffer, prefix...), r.args[j]...)
+				keys = append(keys, buffer[:size:size])
+				buffer = buffer[size:]
 			}
 		}
 	}

@@ -1,0 +1,133 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/lsm/budget"
+	"kvd/replication/client"
+	"kvd/replication/cluster"
+	"kvd/replication/localtxn"
+)
+
+// This file runs a command that only reads, on a snapshot of keys in any partitions. The node takes
+// the snapshot; see package settled.
+
+// hasVectors reports whether the store is a cluster that can read a cluster.Vector.
+func (x *Executor) hasVectors() bool {
+	return x.cluster != nil && x.cluster.Node().HasNewFeatures()
+}
+
+// hasSnapshots reports whether a command that only reads can have keys with any hash tags.
+func (x *Executor) hasSnapshots() bool { return x.hasVectors() && x.isLinearizable() }
+
+// onlyReads reports whether a snapshot of its declared keys suffices for c.
+func onlyReads(c *frontend.Command) bool { return c.Options.IsReadOnly && !c.Options.IsScript }
+
+// maxPageConflicts is how often a command may find that a large collection has changed since its
+// snapshot, although it has held the keys.
+const maxPageConflicts = 8
+
+// runSnapshot executes a command for which onlyReads is true.
+func (x *Executor) runSnapshot(ctx context.Context, c *frontend.Command) error {
+	err := x.trySnapshot(ctx, c, 0)
+	for range maxPageConflicts {
+		if err != errConflict {
+			return err
+		}
+		err = x.trySnapshot(ctx, c, rand.Uint64()|1)
+	}
+	if err == errConflict {
+		return errContended
+	}
+	return err
+}
+
+// trySnapshot makes one attempt. Unless hold is 0, writes to the keys wait for it.
+func (x *Executor) trySnapshot(ctx context.Context, c *frontend.Command, hold uint64) error {
+	v, err := x.takeSnapshot(ctx, c, hold)
+	if hold != 0 {
+		defer x.endHold(c.Keys, hold)
+	}
+	if err != nil {
+		return err
+	}
+	defer v.release()
+
+	err = c.Options.Meter.Retry(ctx, func() error {
+		v.begin()
+		return c.Do(v)
+	})
+	if v.isBlocked {
+		err = x.runWithPages(ctx, c, v)
+	}
+	if err != nil {
+		budget.LeaseOf(ctx).Remove(v.vector.Bytes)
+	}
+	return err
+}
+
+// takeSnapshot returns a view of the keys of c. It repeats the read as a client would.
+func (x *Executor) takeSnapshot(ctx context.Context, c *frontend.Command, hold uint64) (
+	*view, error) {
+	// The time grows with the keys, which the node may have to read a few at a time.
+	const timePerKey = 250 * time.Microsecond
+	began := time.Now()
+	deadline := began.Add(frontend.StoreTimeout + time.Duration(len(c.Keys))*timePerKey)
+	for pause := retryPause; ; pause = min(2*pause, 10*retryPause) {
+		v := x.newView()
+		for _, key := range c.Keys {
+			v.list.AddKey(key)
+		}
+		v.vector.IsSnapshot = true
+		v.vector.MaxBytes = maxReadBytes
+		v.vector.OmitsValues = c.Options.IgnoresValues
+		v.vector.Hold = hold
+
+		err := v.fetch(ctx, deadline)
+		isLate := time.Since(began) >= retryTimeout(err) || ctx.Err() != nil
+		if err == nil || isLate {
+			return v, err
+		}
+		time.Sleep(pause)
+	}
+}
+
+// retryTimeout returns for how long a request is repeated that has had no effect. If its partition
+// has no quorum, that is as long as for a plain request.
+func retryTimeout(err error) time.Duration {
+	switch {
+	case has[*client.UnavailableError](err):
+		return frontend.UnavailableTimeout
+	case errors.Is(err, client.ErrOverloaded):
+		return frontend.StoreTimeout / 2
+	}
+	return 0
+}
+
+// runWithPages executes a command that needs the pages of large collections. Those are read on the
+// condition that their roots are still as in the snapshot, and otherwise it fails with errConflict.
+func (x *Executor) runWithPages(ctx context.Context, c *frontend.Command, v *view) error {
+	t := x.newEachKey(ctx, c.Options).connect()
+	defer t.close()
+	t.isOneKey = false
+	t.isAtomic = true
+	for i, key := range v.list.Keys {
+		s := &v.vector.Values[i]
+		k := t.entryOf(key)
+		k.isRead, k.isLinearizable = true, true
+		k.was = localtxn.Held{Value: s.Value, Version: s.Version, Expires: int64(s.Expires)}
+		t.bytes += len(s.Value)
+	}
+	return c.Options.Meter.Retry(ctx, func() error { return t.attempt(c.Do) })
+}
+
+// endHold ends the hold of a snapshot, without waiting for that.
+func (x *Executor) endHold(keys [][]byte, hold uint64) {
+	v := &cluster.Vector{Deadline: time.Now().Add(frontend.StoreTimeout), Done: func(error) {}}
+	v.Keys, v.IsSnapshot, v.Hold, v.EndsHold = keys, true, hold, true
+	x.store.ReadVectors([]*cluster.Vector{v})
+}

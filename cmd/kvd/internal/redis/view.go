@@ -1,0 +1,33 @@
+package redis
+
+import "kvd/cmd/kvd/internal/frontend"
+
+// ListReads implements frontend.Batch. A command on several keys gets a snapshot of its own.
+func (b *batch) ListReads(list *frontend.ReadList) (isWhole bool) {
+	for b.reads = 0; b.reads < len(b.reqs); b.reads++ {
+		r := &b.reqs[b.reads]
+		first, last := r.keys.span(r.args)
+		if r.flags&(writes|linearizable|scripted) != 0 || first < last {
+			return false
+		}
+		if first == last && !list.Add(b.call.prefix, r.args[first]) {
+			break
+		}
+	}
+	return true
+}
+
+// View implements frontend.Batch.
+func (b *batch) View(t frontend.Txn) bool {
+	all := b.reqs
+	b.reqs = all[:b.reads]
+	b.discardReplies()
+	err := b.work(t)
+	b.reqs = all
+	b.call.Txn = nil
+	if err != nil || b.done == 0 {
+		b.discardReplies()
+		b.done = 0
+	}
+	return b.done > 0
+}
