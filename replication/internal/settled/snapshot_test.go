@@ -165,6 +165,40 @@ func TestSnapshotNeverHasALaterWriteWithoutAnEarlierOne(t *testing.T) {
 	}
 }
 
+// The owners of the second key get their requests only after both keys have been written in order.
+func TestSnapshotCollectsTwiceFromDifferentPeers(t *testing.T) {
+	for peer := 1; peer < 3; peer++ { // the reader chooses one of them
+		s := sim.AtomicCluster(t, 5, 3)
+		owners, _ := s.Owners(key)
+		reader, prompt := owners[0], owners[peer]
+		others := keysOf(1000)
+		keys := [][]byte{[]byte(key), others[slices.IndexFunc(others, func(other []byte) bool {
+			owners, _ := s.Owners(string(other))
+			return !slices.Contains(owners, reader) && !slices.Contains(owners, prompt)
+		})]}
+		for _, key := range keys {
+			put(t, s, prompt, string(key), "0")
+		}
+		s.RunFor(time.Second)
+
+		usual := s.Net.Faults.Delay
+		s.OnSend = func(to *sim.Node, message []byte) {
+			if s.Net.Faults.Delay = usual; to != prompt && env.Kind(message[0]) == env.MsgStamps {
+				s.Net.Faults.Delay = 100 * time.Millisecond
+			}
+		}
+		var got []int
+		sendSnapshot(t, s, reader, keys, func(numbers []int) { got = numbers })
+		s.RunFor(5 * time.Millisecond)
+		for _, key := range keys {
+			put(t, s, prompt, string(key), "1")
+		}
+		if s.RunFor(3 * time.Second); got == nil || got[1] > got[0] {
+			t.Errorf("the snapshot is %v", got)
+		}
+	}
+}
+
 // The local replica misses the first of two writes, between its stamps and its objects.
 func TestSnapshotChecksTheLocalStampsAgain(t *testing.T) {
 	s := sim.AtomicCluster(t, 3, 3)
