@@ -22,12 +22,6 @@ type Txn struct {
 	// 500 ms in total. Between distant replicas, a hold lasts four round trips. A hold only reduces
 	// conflicts, and guarantees nothing.
 	Hold bool
-
-	// ReadHold, unless it is 0, asks the leader to defer all writes to the keys in Reads, until a
-	// transaction with the same number and EndsReadHold, which reads nothing. Only a member may
-	// send either, at the newest feature level; see package settled.
-	ReadHold     uint64
-	EndsReadHold bool
 }
 
 // Check is a condition on one key. If, Have and At are as in a [Change].

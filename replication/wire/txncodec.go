@@ -29,11 +29,9 @@ import (
 
 // The bits of the flags byte of a KindTransact and of a KindInvoke request.
 const (
-	txnHold         = 1 << 0 // Txn.Hold
-	txnReadHold     = 1 << 1 // Txn.ReadHold follows as a uvarint
-	txnEndsReadHold = 1 << 2 // Txn.EndsReadHold
-	invokeOnlyRead  = 1 << 0 // Op.OnlyPlan
-	invokeRemoval   = 1 << 1 // Op.IsRemoval
+	txnHold        = 1 << 0 // Txn.Hold
+	invokeOnlyRead = 1 << 0 // Op.OnlyPlan
+	invokeRemoval  = 1 << 1 // Op.IsRemoval
 )
 
 func flagIf(isSet bool, flag byte) byte {
@@ -44,11 +42,7 @@ func flagIf(isSet bool, flag byte) byte {
 }
 
 func (t *Txn) appendTo(dst []byte) []byte {
-	dst = append(dst, flagIf(t.Hold, txnHold)|flagIf(t.ReadHold != 0, txnReadHold)|
-		flagIf(t.EndsReadHold, txnEndsReadHold))
-	if t.ReadHold != 0 {
-		dst = binary.AppendUvarint(dst, t.ReadHold)
-	}
+	dst = append(dst, flagIf(t.Hold, txnHold))
 	dst = binary.AppendUvarint(dst, uint64(len(t.Checks)))
 	for i := range t.Checks {
 		c := &t.Checks[i]
@@ -90,6 +84,15 @@ func (w *TxnWrite) appendTo(dst []byte) []byte {
 	return dst
 }
 
+// flag reads a flags byte in which only the given bit may be set.
+func (d *Decoder) flag(bit byte) bool {
+	flags := d.Byte()
+	if flags&^bit != 0 {
+		d.Fail(unknownFlags)
+	}
+	return flags != 0
+}
+
 // txnList reads the length of a list in a transaction or its result, and allocates the list.
 func txnList[T any](d *Decoder) []T {
 	n := d.Uvarint()
@@ -108,11 +111,7 @@ func txnList[T any](d *Decoder) []T {
 }
 
 func (d *Decoder) txn() *Txn {
-	flags := d.Byte()
-	t := &Txn{Hold: flags&txnHold != 0, EndsReadHold: flags&txnEndsReadHold != 0}
-	if flags&txnReadHold != 0 {
-		t.ReadHold = d.Uvarint()
-	}
+	t := &Txn{Hold: d.flag(txnHold)}
 	t.Checks = txnList[Check](d)
 	for i := range t.Checks {
 		t.Checks[i] = d.txnCheck()
@@ -124,11 +123,6 @@ func (d *Decoder) txn() *Txn {
 	t.Writes = txnList[TxnWrite](d)
 	for i := range t.Writes {
 		t.Writes[i] = d.txnWrite()
-	}
-
-	isReadHold := t.ReadHold != 0 && len(t.Reads) > 0 && len(t.Writes) == 0
-	if flags > txnHold && (!isReadHold || flags&^txnEndsReadHold != txnReadHold) {
-		d.Fail(unknownFlags)
 	}
 	return t
 }

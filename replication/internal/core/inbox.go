@@ -230,6 +230,8 @@ func shardOfMessage(m *env.Message) uint8 {
 	case env.MsgWriteAck, env.MsgReadAck, env.MsgPage, env.MsgPageDigest, env.MsgForwarded,
 		env.MsgStamped:
 		return env.ShardOfID(m.ID)
+	case env.MsgHold: // any data shard keeps the order of the messages of one hold
+		return env.ShardOf(ring.Partition(m.ID % ring.Partitions))
 	case env.MsgSearch, env.MsgCompleteCommit:
 		return env.ShardOf(m.Part)
 	case env.MsgForward:

@@ -50,8 +50,6 @@ func (s *Shard) request(r *clientRequest) {
 	}
 
 	switch {
-	case r.op.Txn != nil && r.op.Txn.ReadHold != 0:
-		s.Env.Reject(from, &wire.MessageError{Kind: r.op.Kind, Reason: "only members hold keys"})
 	case r.maySettle():
 		s.serveRead(from, r, deadline)
 	case r.handling == OnlySettled:

@@ -116,3 +116,18 @@ func (t *holdTable) txnDone(e *env.Env, txn *wire.Txn, hasWritten bool) {
 		t.place(e, txn)
 	}
 }
+
+// awaitsReadHolds reports whether a write must wait for a snapshot, and if so wakes it later.
+func (r *casOp) awaitsReadHolds(e *env.Env) bool {
+	id := r.id
+	wait := e.DeferForReadHolds(&r.op, r.began, r.began+(r.deadline-r.began)/2, func() {
+		if r, ok := e.Ops[id].(*casOp); ok {
+			r.wakeIn(e, 0)
+		}
+	})
+	if wait > 0 {
+		r.wasDeferred = true
+		r.wakeIn(e, wait)
+	}
+	return wait > 0
+}

@@ -37,8 +37,8 @@
 //   - The keys of one partition are read atomically by their leader. If only those lack a stamp,
 //     the two collections around that read suffice.
 //
-// Once a key has changed, the leaders defer the writes to the keys without a stamp until the
-// snapshot is complete; see wire.Txn.ReadHold. Safety does not depend on that.
+// If two rounds have not sufficed, the leaders defer the writes to all keys until the snapshot is
+// complete; see env.ReadHold. Safety does not depend on that.
 //
 //	reader.go      the entry points, and the queue of the next collection
 //	collection.go  the choice of peers, their reports, hedging, and the local reads
@@ -47,5 +47,6 @@
 //	single.go      requests for one key
 //	vector.go      requests for many keys, and the reads at their leaders
 //	snapshot.go    the rounds of a snapshot, and transactions that only read
+//	hold.go        makes the leaders defer writes
 //	touches.go     tells the owners of a cache which keys have been read
 package settled

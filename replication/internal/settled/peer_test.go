@@ -2,9 +2,11 @@ package settled
 
 import (
 	"bytes"
+	"slices"
 	"testing"
 
 	"kvd/replication/fields"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 )
 
@@ -50,6 +52,18 @@ func FuzzDecodeReport(f *testing.F) {
 		isSame := again.Report == r.Report && again.entry == r.entry && bytes.Equal(again.object, r.object)
 		if d.Reason == "" && !isSame {
 			t.Errorf("%+v becomes %+v", r, again)
+		}
+	})
+}
+
+func FuzzDecodeHold(f *testing.F) {
+	f.Add(appendHold(nil, &env.ReadHold{Leaves: []uint32{0, 7, 300}, Length: minHoldTime}))
+	f.Fuzz(func(t *testing.T, body []byte) {
+		h, ok := decodeHold(body)
+		again, _ := decodeHold(appendHold(nil, &h))
+		isSame := again.Length == h.Length && slices.Equal(again.Leaves, h.Leaves)
+		if ok && (!isSame || !slices.IsSorted(h.Leaves) || h.Length > maxHoldTime) {
+			t.Errorf("%+v becomes %+v", h, again)
 		}
 	})
 }

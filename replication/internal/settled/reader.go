@@ -39,7 +39,7 @@ func NewReader(e *env.Env, h Hooks) *Reader { return &Reader{env: e, Hooks: h} }
 func (r *Reader) Routes() env.Routes {
 	return env.Routes{
 		Messages: env.MessageHandlers{env.MsgStamps: r.peerQueries, env.MsgStamped: r.peerReports,
-			env.MsgTouches: r.peerTouches},
+			env.MsgTouches: r.peerTouches, env.MsgHold: r.peerHolds},
 		Work: env.WorkHandlers{env.ForProbe: r.probed, env.ForPeerProbe: r.probedForPeer},
 	}
 }

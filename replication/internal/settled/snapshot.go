@@ -23,14 +23,13 @@ type snapshot struct {
 	hasMoved       bool   // a key has lost its stamp in this round
 	hasChanged     bool   // a read of this round has found a new revision
 	changingGroups int    // the reads of the last phase that had a key without a stamp
-	hold           uint64 // wire.Txn.ReadHold of the reads
+
+	roundBegan time.Duration
+	hold       hold
 }
 
-// maxStampedRounds is the round from which a snapshot holds all its keys. With very many keys,
-// another one may lose its stamp in each round.
-const maxStampedRounds = 5
-
-var errContended = fmt.Errorf("%w: other clients keep changing the keys of this read; read fewer "+
+// ErrContended fails a snapshot whose keys keep changing.
+var ErrContended = fmt.Errorf("%w: other clients keep changing the keys of this read; read fewer "+
 	"keys at once", wire.ErrOverloaded)
 
 func (s *snapshot) noteInstant(instant uint64) {
@@ -69,32 +68,16 @@ func (op *vectorOp) isCompleteAfterReads() bool {
 func (op *vectorOp) repeat(e *env.Env) {
 	if op.round > 1 {
 		e.Counts.SnapshotRetries++
-		if op.hold == 0 {
-			op.hold = op.id ^ uint64(e.Self.Number())<<32
+		if op.IsOptimistic {
+			op.fail(e, ErrContended)
+			return
 		}
-	}
-	if op.round >= maxStampedRounds {
-		op.holdAll(op.hold)
+		if op.hold.id == 0 {
+			op.hold = newHold(e, op.id^uint64(e.Self.Number())<<32, op.Keys)
+		}
+		op.hold.place(e, max(e.Now.Since-op.roundBegan, op.HoldTime))
 	}
 	op.beginRound(e)
-}
-
-// holdAll makes the following rounds read all keys at their leaders, and hold them.
-func (op *vectorOp) holdAll(hold uint64) {
-	op.hold = hold
-	op.changingGroups = len(op.Keys) // the last reads have not covered these keys
-	for i := range op.Values {
-		op.Values[i].status = changing
-	}
-}
-
-// endHold lets the writes proceed that the snapshot has deferred.
-func (op *vectorOp) endHold(e *env.Env) {
-	op.deadline = max(op.deadline, e.Now.Since+maxWait)
-	for _, group := range op.groupsOf(func(v *Value) bool { return v.status == changing }) {
-		t := &wire.Txn{Reads: [][]byte{op.Keys[group[0]]}, ReadHold: op.hold, EndsReadHold: true}
-		op.send(e, wire.NewTransact(t), func([]byte) {})
-	}
 }
 
 // Transact serves a valid transaction that only reads, on any partitions.

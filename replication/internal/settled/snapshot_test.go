@@ -165,6 +165,63 @@ func TestSnapshotNeverHasALaterWriteWithoutAnEarlierOne(t *testing.T) {
 	}
 }
 
+// writeAtRandom lets clients write random keys, and returns a pointer to their longest wait.
+func writeAtRandom(t *testing.T, s *sim.Cluster, n *sim.Node, keys [][]byte, clients int) *time.Duration {
+	rng := rand.New(rand.NewPCG(1, 1))
+	var longest time.Duration
+	var write func()
+	write = func() {
+		began := s.Net.Now()
+		op := &wire.Op{Kind: wire.KindWrite, Key: keys[rng.IntN(len(keys))], Value: []byte("1")}
+		s.Send(n, op, 5*time.Second, func(response []byte) {
+			if _, err := wire.DecodeResponse(response); err != nil {
+				t.Fatal(err)
+			}
+			longest = max(longest, s.Net.Now()-began)
+			write()
+		})
+	}
+	for range clients {
+		write()
+	}
+	s.RunFor(200 * time.Millisecond)
+	longest = 0
+	return &longest
+}
+
+func TestLargeSnapshotBesideWritersDelaysThemOnlyBriefly(t *testing.T) {
+	for _, nodes := range []int{3, 5} {
+		s := sim.AtomicCluster(t, nodes, 3)
+		keys := keysOf(10_000)
+		longest := writeAtRandom(t, s, s.Nodes[0], keys, 16)
+		sent := countSent(s)
+		var got []int
+		sendSnapshot(t, s, s.Nodes[1], keys, func(numbers []int) { got = numbers })
+		s.RunFor(300 * time.Millisecond)
+		if got == nil || sent[env.MsgHold] == 0 || *longest > 100*time.Millisecond {
+			t.Errorf("%d nodes: %d values, %d holds; a write took %v", nodes, len(got), sent[env.MsgHold], *longest)
+		}
+	}
+}
+
+func TestHoldOfADeadNodeEndsByItself(t *testing.T) {
+	s := sim.AtomicCluster(t, 5, 3)
+	_, others := s.Owners("atomic/0")
+	keys := keysOf(100)
+	longest := writeAtRandom(t, s, others[0], keys, 16)
+	sent := countSent(s)
+	s.Send(others[1], wire.NewTransact(&wire.Txn{Reads: keys}), time.Second, func([]byte) {})
+	for end := s.Net.Now() + time.Second; sent[env.MsgHold] == 0 && s.Net.Now() < end; {
+		s.RunFor(50 * time.Microsecond)
+	}
+	s.RunFor(time.Millisecond)
+	others[1].Crash()
+	s.RunFor(2 * time.Second)
+	if *longest < 150*time.Millisecond || *longest > time.Second {
+		t.Errorf("the longest write took %v", *longest)
+	}
+}
+
 // The owners of the second key get their requests only after both keys have been written in order.
 func TestSnapshotCollectsTwiceFromDifferentPeers(t *testing.T) {
 	for peer := 1; peer < 3; peer++ { // the reader chooses one of them
@@ -256,7 +313,6 @@ func TestReadOnlyTransactionEvaluatesItsChecksAcrossPartitions(t *testing.T) {
 	for want, txn := range map[error]wire.Txn{
 		wire.ErrNotLinearizable: {Reads: [][]byte{keys[0], []byte("quorum")}},
 		wire.ErrCrossTag:        {Reads: keys[:1], Writes: []wire.TxnWrite{{Key: keys[1]}}},
-		wire.ErrBadRequest:      {Reads: keys[:1], ReadHold: 1},
 	} {
 		if _, err := s.CallRaw(s.Nodes[0], wire.NewTransact(&txn)); !errors.Is(err, want) {
 			t.Errorf("got %v, want %v", err, want)

@@ -25,9 +25,13 @@ type Vector struct {
 	MaxBytes int
 	// OmitsValues discards the values as they arrive.
 	OmitsValues bool
-	// Hold, unless it is 0, makes a snapshot defer the writes to its keys for a short time, or
-	// until a Vector with the same keys, the same Hold and EndsHold, which reads nothing.
+	// IsOptimistic makes a snapshot fail with ErrContended instead of deferring writes.
+	IsOptimistic bool
+	// Hold, unless it is 0, makes a snapshot defer the writes to its keys from the start, for work
+	// that is expected to take HoldTime. A Vector with the same keys, the same Hold and EndsHold
+	// ends that, and reads nothing.
 	Hold     uint64
+	HoldTime time.Duration
 	EndsHold bool
 
 	Values []Value // for each key; the node reuses the memory of this slice
@@ -62,13 +66,14 @@ const (
 // rounds; see snapshot.go.
 type vectorOp struct {
 	*Vector
-	reader   *Reader
-	id       uint64
-	from     env.Origin
-	deadline time.Duration
-	txn      *wire.Txn // the request, if it is a transaction
-	isOver   bool
-	reserved int // of Bytes
+	reader       *Reader
+	id           uint64
+	from         env.Origin
+	deadline     time.Duration
+	readDeadline time.Duration // of the reads at the leaders
+	txn          *wire.Txn     // the request, if it is a transaction
+	isOver       bool
+	reserved     int // of Bytes
 
 	round   int
 	next    int       // the first key that the collection has not taken
@@ -101,6 +106,7 @@ func (op *vectorOp) begin(e *env.Env) {
 	op.Bytes, op.Err = 0, nil
 	op.id = e.NewID()
 	op.window = firstWindow
+	op.readDeadline = op.deadline - (op.deadline-e.Now.Since)/16
 	e.Begin(op.id, op)
 	e.WakeAt(op.id, op.deadline)
 
@@ -110,17 +116,21 @@ func (op *vectorOp) begin(e *env.Env) {
 		return
 	}
 	if op.Hold != 0 {
-		op.holdAll(op.Hold)
+		op.hold = newHold(e, op.Hold, op.Keys)
 	}
 	if op.EndsHold {
 		op.end(e, []byte{byte(wire.StatusOK)})
 		return
+	}
+	if op.Hold != 0 {
+		op.hold.place(e, op.HoldTime)
 	}
 	op.beginRound(e)
 }
 
 func (op *vectorOp) beginRound(e *env.Env) {
 	op.round++
+	op.roundBegan = e.Now.Since
 	op.next = 0
 	op.hasMoved = false
 	op.collect(e)
@@ -269,7 +279,7 @@ func (op *vectorOp) requestFor(group []int32) *wire.Op {
 	if !op.IsSnapshot {
 		return &wire.Op{Kind: wire.KindRead, Key: op.Keys[group[0]], TellExpiry: true}
 	}
-	t := &wire.Txn{Reads: make([][]byte, len(group)), ReadHold: op.hold}
+	t := &wire.Txn{Reads: make([][]byte, len(group))}
 	for j, i := range group {
 		t.Reads[j] = op.Keys[i]
 	}
@@ -280,7 +290,7 @@ func (op *vectorOp) requestFor(group []int32) *wire.Op {
 func (op *vectorOp) send(e *env.Env, request *wire.Op, done func(response []byte)) {
 	from := env.Origin{Waiter: &env.Waiter{Shard: e.Shard, Done: done}}
 	e.Admit(from) // the vector has been admitted, so this only counts the request
-	op.reader.Serve(from, request.Encode(), op.deadline-(op.deadline-e.Now.Since)/16)
+	op.reader.Serve(from, request.Encode(), op.readDeadline)
 }
 
 func (op *vectorOp) responded(e *env.Env, group []int32, response []byte) {
@@ -292,6 +302,8 @@ func (op *vectorOp) responded(e *env.Env, group []int32, response []byte) {
 	switch {
 	case errors.Is(err, wire.ErrTxnTooLarge) && len(group) > 1:
 		op.groups = append(op.groups, group[:len(group)/2], group[len(group)/2:])
+	case err != nil && op.round > 2 && e.Now.Since >= op.readDeadline:
+		op.fail(e, ErrContended) // the earlier rounds have left it too little time
 	case err != nil && op.IsSnapshot:
 		op.end(e, response)
 	case err != nil:
@@ -363,8 +375,8 @@ func (op *vectorOp) Wake(e *env.Env) {
 	switch {
 	case !op.IsSnapshot:
 		op.succeed(e)
-	case op.hold != 0:
-		op.fail(e, errContended)
+	case op.round > 2:
+		op.fail(e, ErrContended)
 	default:
 		e.Counts.Unavailable++
 		op.fail(e, &wire.UnavailableError{Need: e.Place.N/2 + 1})
@@ -385,8 +397,8 @@ func (op *vectorOp) fail(e *env.Env, err error) { op.end(e, wire.AppendOpError(n
 func (op *vectorOp) end(e *env.Env, response []byte) {
 	op.isOver = true
 	e.End(op.id)
-	if op.hold != 0 && (op.Hold == 0 || op.EndsHold) {
-		op.endHold(e)
+	if op.hold.id != 0 && (op.Hold == 0 || op.EndsHold) {
+		op.hold.end(e)
 	}
 	op.Vector = nil // it belongs to the client again
 	e.Respond(op.from, response)

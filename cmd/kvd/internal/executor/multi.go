@@ -111,7 +111,8 @@ func (m *multi) apply() {
 	}
 }
 
-// joinReads joins adjacent steps that only read, so that they share a snapshot.
+// joinReads joins adjacent steps that only read, so that they share a snapshot. If its keys
+// keep changing, they run one by one.
 func joinReads(plan []frontend.Command, steps []step) (joined []step) {
 	mayWrite := func(c frontend.Command) bool { return !onlyReads(&c) }
 	wasRead := false
@@ -198,7 +199,7 @@ func (m *multi) executeAlone(c frontend.Command) error {
 // executeTogether runs c, which combines the commands of a step, in one transaction.
 func (m *multi) executeTogether(c frontend.Command) error {
 	if !frontend.HaveOneTag(c.Keys) { // see joinReads
-		return m.x.runSnapshot(m.ctx, &c)
+		return m.x.trySnapshot(m.ctx, &c, snapshotAttempt{isOptimistic: true})
 	}
 	return c.Options.Meter.Retry(m.ctx, func() error {
 		return m.x.runAtomic(m.ctx, &c, jobOf(&c, true)) // true: read the declared keys ahead

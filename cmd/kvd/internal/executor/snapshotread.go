@@ -31,26 +31,33 @@ func onlyReads(c *frontend.Command) bool { return c.Options.IsReadOnly && !c.Opt
 // snapshot, although it has held the keys.
 const maxPageConflicts = 8
 
-// runSnapshot executes a command for which onlyReads is true.
-func (x *Executor) runSnapshot(ctx context.Context, c *frontend.Command) error {
-	err := x.trySnapshot(ctx, c, 0)
-	for range maxPageConflicts {
-		if err != errConflict {
-			return err
-		}
-		err = x.trySnapshot(ctx, c, rand.Uint64()|1)
-	}
-	if err == errConflict {
-		return errContended
-	}
-	return err
+// snapshotAttempt says how a snapshot deals with writes to its keys; see cluster.Vector.
+type snapshotAttempt struct {
+	isOptimistic bool
+	hold         uint64
+	holdTime     time.Duration
 }
 
-// trySnapshot makes one attempt. Unless hold is 0, writes to the keys wait for it.
-func (x *Executor) trySnapshot(ctx context.Context, c *frontend.Command, hold uint64) error {
-	v, err := x.takeSnapshot(ctx, c, hold)
-	if hold != 0 {
-		defer x.endHold(c.Keys, hold)
+// runSnapshot executes a command for which onlyReads is true.
+func (x *Executor) runSnapshot(ctx context.Context, c *frontend.Command) error {
+	var a snapshotAttempt
+	for range 1 + maxPageConflicts {
+		began := time.Now()
+		if err := x.trySnapshot(ctx, c, a); err != errConflict {
+			return err
+		}
+		// An attempt may have ended long before its last page.
+		a = snapshotAttempt{hold: rand.Uint64() | 1, holdTime: max(time.Since(began), 2*a.holdTime)}
+	}
+	return errContended
+}
+
+// trySnapshot makes one attempt. It fails with errConflict if the pages of a collection have
+// changed, or if it is optimistic and any key keeps changing.
+func (x *Executor) trySnapshot(ctx context.Context, c *frontend.Command, a snapshotAttempt) error {
+	v, err := x.takeSnapshot(ctx, c, a)
+	if a.hold != 0 {
+		defer x.endHold(c.Keys, a.hold)
 	}
 	if err != nil {
 		return err
@@ -71,7 +78,7 @@ func (x *Executor) trySnapshot(ctx context.Context, c *frontend.Command, hold ui
 }
 
 // takeSnapshot returns a view of the keys of c. It repeats the read as a client would.
-func (x *Executor) takeSnapshot(ctx context.Context, c *frontend.Command, hold uint64) (
+func (x *Executor) takeSnapshot(ctx context.Context, c *frontend.Command, a snapshotAttempt) (
 	*view, error) {
 	// The time grows with the keys, which the node may have to read a few at a time.
 	const timePerKey = 250 * time.Microsecond
@@ -85,9 +92,13 @@ func (x *Executor) takeSnapshot(ctx context.Context, c *frontend.Command, hold u
 		v.vector.IsSnapshot = true
 		v.vector.MaxBytes = maxReadBytes
 		v.vector.OmitsValues = c.Options.IgnoresValues
-		v.vector.Hold = hold
+		v.vector.IsOptimistic = a.isOptimistic
+		v.vector.Hold, v.vector.HoldTime = a.hold, a.holdTime
 
 		err := v.fetch(ctx, deadline)
+		if a.isOptimistic && errors.Is(err, client.ErrOverloaded) {
+			return nil, errConflict
+		}
 		isLate := time.Since(began) >= retryTimeout(err) || ctx.Err() != nil
 		if err == nil || isLate {
 			return v, err

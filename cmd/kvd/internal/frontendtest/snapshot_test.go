@@ -92,6 +92,26 @@ func TestSetsOfDifferentHashTagsAreCombinedAsOfOneMoment(t *testing.T) {
 	}
 }
 
+// Reading the pages of the hash takes longer than the time between two writes, and than a short hold.
+func TestSlowReadOfABusyHashSucceedsInAMulti(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var isSlow atomic.Bool
+		c := startCluster(t, 1, 3, func(node int, call storeCall) *fault {
+			if isSlow.Load() && call.method == "Transact" && !call.isWrite && node == 1 {
+				time.Sleep(300 * time.Millisecond)
+			}
+			return nil
+		})
+		writer, reader := c.process(0).dial(viaRedis), c.process(1).dial(viaRedis)
+		writer.redis(append([]string{"SADD", "s"}, series(3000, "member-number-#")...)...)
+		isSlow.Store(true)
+		whileWriting(func(round int) { writer.expect(t, fmt.Sprint("SADD s ", round, " => 1")) }, func() {
+			reader.expect(t, "GET x; SMEMBERS s => nil [", "INCR a; GET x; SMEMBERS s; INCR b => 1 nil [", "GET b => 1")
+		})
+	})
+}
+
 // The commands of a connection on one hash tag take effect in order, although they share a fetch.
 func TestPipelinedReadsOfOneHashTagKeepTheirOrder(t *testing.T) {
 	withPipelineRig(t, 3, func(t *testing.T, r *pipelineRig) {

@@ -77,10 +77,11 @@ const (
 	MsgStamps  Kind = 45 // requests the stamps of Merkle leaves, and some objects
 	MsgStamped Kind = 46 // a response
 	MsgTouches Kind = 47 // keys of cache buckets that have been read
+	MsgHold    Kind = 48 // places or ends a ReadHold
 )
 
 // Kinds is greater than every built-in kind.
-const Kinds = 48
+const Kinds = 49
 
 // kindNames is indexed by Kind. Three names differ from their constants: "forget" is MsgPurge,
 // "line" is MsgRecovery, and "cas" is MsgPaxos.
@@ -95,7 +96,7 @@ var kindNames = [Kinds]string{
 	MsgCheckpoint: "checkpoint", MsgConfirm: "confirm", MsgJournal: "journal", MsgAwait: "await",
 	MsgCacheFull: "cache-full", MsgPing: "ping", MsgStopping: "stopping", MsgSearch: "search",
 	MsgScanSpan: "scan-span", MsgCompleteCommit: "complete-commit", MsgHistory: "history",
-	MsgStamps: "stamps", MsgStamped: "stamped", MsgTouches: "touches",
+	MsgStamps: "stamps", MsgStamped: "stamped", MsgTouches: "touches", MsgHold: "hold",
 }
 
 // IsBuiltIn reports whether k is one of the kinds above.

@@ -62,6 +62,7 @@ type shared struct {
 	isReverted atomic.Bool // see Env.IsReverted
 
 	retention retention
+	readHolds readHolds
 	deletes   sender.Deletes // those that this node has forwarded
 
 	detector         verdict.Detector // belongs to the control shard; see verdict.go
