@@ -39,6 +39,7 @@ type item struct {
 	index    int32
 	purpose  purpose
 
+	maySettle         bool
 	leaf              replica.Leaf
 	queried, reported ownerSet
 	missing           int8 // reports of peers
@@ -115,6 +116,11 @@ func (c *collection) begin(e *env.Env) {
 	isSlow := e.IsSuspect(e.Self)
 	for i := range c.items {
 		it := &c.items[i]
+		it.leaf, it.maySettle = c.reader.leafOf(it.key)
+		e.Replica.PrefetchLeaf(it.leaf)
+	}
+	for i := range c.items {
+		it := &c.items[i]
 		c.giveUpAt = min(c.giveUpAt, e.Now.Since+(it.deadline-e.Now.Since)/2)
 		switch {
 		case !isEnabled || !c.plan(e, int32(i), isSlow):
@@ -136,10 +142,9 @@ func (c *collection) begin(e *env.Env) {
 // false if the key is unlikely to be settled. A node that is slow leaves its own replica out.
 func (c *collection) plan(e *env.Env, i int32, isSlow bool) bool {
 	r, it := c.reader, &c.items[i]
-	var ok bool
-	it.leaf, ok = r.leafOf(it.key)
 	part := it.leaf.Part
-	if !ok || !mayCollect(e, part) || (it.purpose == forRead && r.Backoff.skips(it.leaf)) {
+	isSkipped := it.purpose == forRead && r.Backoff.skips(it.leaf)
+	if !it.maySettle || isSkipped || !mayCollect(e, part) {
 		return false
 	}
 

@@ -143,6 +143,9 @@ func (r *Reader) peerQueries(from ring.NodeID, m *env.Message) {
 		e.Counts.Malformed++
 		return
 	}
+	for i := range queries {
+		e.Replica.PrefetchLeaf(queries[i].Leaf)
+	}
 	takeStamps(queries, m.Flags&flagTwice != 0, func(l replica.Leaf) replica.Report {
 		if !mayCollect(e, l.Part) || !r.counts(l.Part) {
 			return replica.Report{}

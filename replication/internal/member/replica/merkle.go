@@ -19,7 +19,8 @@ import (
 // built or isUnused requires both locks.
 type merkleState struct {
 	mu        sync.Mutex
-	tree      *ring.Tree // writes since tracking began, everything once built; nil if empty
+	tree      *ring.Tree                // writes since tracking began, everything once built; nil if empty
+	lastRead  atomic.Pointer[ring.Tree] // only for Replica.PrefetchLeaf
 	tracked   bool
 	built     bool
 	persisted bool   // the store has the leaves; guarded by partition.mu

@@ -9,6 +9,7 @@ import (
 	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
+	"kvd/sstable/prefetch"
 )
 
 // A stamp summarizes what a replica holds of the keys in one Merkle leaf. It is computed from
@@ -40,6 +41,14 @@ func (r *Replica) Report(l Leaf, epoch uint64) Report {
 	return report
 }
 
+// PrefetchLeaf prepares a Report. The trees exceed the CPU's caches, and the lock in each Report
+// would make the misses of a batch follow each other.
+func (r *Replica) PrefetchLeaf(l Leaf) {
+	if tree := r.trees.parts[l.Part].lastRead.Load(); tree != nil {
+		prefetch.Slice(tree.LeafMemory(int(l.Index)))
+	}
+}
+
 // lockAttempts outlasts another call of report, but not a write.
 const lockAttempts = 32
 
@@ -61,6 +70,9 @@ func (r *Replica) report(l Leaf, epoch uint64) (_ Report, generation uint64) {
 	var sum ring.LeafSum
 	if tree.tree != nil {
 		sum = tree.tree.Leaf(int(l.Index))
+	}
+	if tree.lastRead.Load() != tree.tree {
+		tree.lastRead.Store(tree.tree)
 	}
 
 	var report Report
