@@ -13,6 +13,8 @@ import (
 // only changes which attempts are made.
 type Backoff struct {
 	groups [ring.Partitions][groupsPerPartition]atomic.Uint32 // misses<<8 | attempts to skip
+	// copiers has the number of a peer whose copies have unsettled a key of each partition, or 0.
+	copiers [ring.Partitions]atomic.Uint32
 }
 
 const (
@@ -43,4 +45,21 @@ func (b *Backoff) note(l replica.Leaf, isSettled bool) {
 	case group.Load() != 0:
 		group.Store(0)
 	}
+}
+
+// noteCopy records an attempt that has failed because a record may be a copy, which it stays until
+// it is written. The next attempts avoid the owner that has it, or are skipped if they cannot.
+func (b *Backoff) noteCopy(l replica.Leaf, owner ring.NodeID, isLocal bool) {
+	if isLocal {
+		b.groupOf(l).Store(maxMisses<<8 | (1<<(maxMisses-1) - 1))
+		return
+	}
+	b.copiers[l.Part].Store(owner.Number())
+	b.note(l, false)
+}
+
+// avoids reports whether another owner is more likely to settle the keys of a partition.
+func (b *Backoff) avoids(part ring.Partition, owner ring.NodeID) bool {
+	copier := b.copiers[part].Load()
+	return copier != 0 && copier == owner.Number()
 }

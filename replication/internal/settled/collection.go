@@ -47,6 +47,7 @@ type item struct {
 	hasObject         bool // a peer has provided it, or has said why it cannot
 	isDecided         bool
 	outcome           replica.ProbeOutcome
+	copier            uint8 // the position of the owner with the highest Copied
 	lastRequest       int16 // the request that has completed the majority
 	replica.Report          // the stamp of all who have reported, and their highest Copied
 	object            []byte
@@ -104,6 +105,8 @@ const (
 	// sourceMargin is how much slower than the best an earlier owner may be, and still provide the
 	// object. Each key is then mostly in the block cache of one node.
 	sourceMargin = 2 * time.Millisecond
+	// copierPenalty is for an owner that may have only copies; see Backoff.noteCopy.
+	copierPenalty = 5 * time.Millisecond
 )
 
 func (c *collection) begin(e *env.Env) {
@@ -159,6 +162,7 @@ func (c *collection) plan(e *env.Env, i int32, isSlow bool) bool {
 			return false
 		}
 		it.reported = it.queried
+		it.copier = uint8(bits.TrailingZeros16(uint16(it.queried)))
 		it.missing--
 	}
 	return c.queryPeers(e, i, int(it.missing))
@@ -168,15 +172,24 @@ func (c *collection) plan(e *env.Env, i int32, isSlow bool) bool {
 // there are fewer, it does nothing and reports false.
 func (c *collection) queryPeers(e *env.Env, i int32, n int) bool {
 	it := &c.items[i]
-	type candidate struct{ owner, peer int }
+	type candidate struct {
+		owner, peer int
+		cost        time.Duration
+	}
 	all := make([]candidate, 0, ring.MaxReplicas) // on the stack
 	for owner, id := range c.place.Owners(it.leaf.Part) {
 		if it.queried&(1<<owner) != 0 {
 			continue
 		}
-		if p := c.peerOf(e, id); c.peers[p].cost != env.Never {
-			all = append(all, candidate{owner, p})
+		p := c.peerOf(e, id)
+		cost := c.peers[p].cost
+		if cost == env.Never {
+			continue
 		}
+		if c.reader.Backoff.avoids(it.leaf.Part, id) {
+			cost += copierPenalty
+		}
+		all = append(all, candidate{owner, p, cost})
 	}
 	if len(all) < n {
 		return false
@@ -191,7 +204,7 @@ func (c *collection) queryPeers(e *env.Env, i int32, n int) bool {
 				margin = sourceMargin
 			}
 			// Among equals, all keys choose the same peer, so that they share a message.
-			cost, least := c.peers[all[j].peer].cost+margin, c.peers[all[best].peer].cost
+			cost, least := all[j].cost+margin, all[best].cost
 			if cost < least || (cost == least && all[j].peer < all[best].peer) {
 				best = j
 			}
@@ -269,6 +282,9 @@ func (c *collection) reported(e *env.Env, number int, r *report) {
 		return
 	}
 
+	if r.Copied > it.Copied {
+		it.copier = entry.owner
+	}
 	it.Report = replica.Report{Stamp: r.Stamp, Copied: max(it.Copied, r.Copied)}
 	it.reported |= 1 << entry.owner
 	it.missing--
@@ -378,7 +394,9 @@ func (c *collection) judge(e *env.Env, it *item) {
 		return
 	}
 	if f.isRecord && f.record.At != 0 && f.record.At.Round() <= it.Copied { // it may be a copy
-		c.miss(e, it, &f)
+		copier := f.owners[it.copier]
+		c.reader.Backoff.noteCopy(it.leaf, copier, copier == e.Self)
+		c.decide(e, it, &f)
 		return
 	}
 	if end := int64(f.record.Expires); end != 0 && (end <= f.now || e.Clocks.Fault() != nil) {

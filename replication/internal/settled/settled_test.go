@@ -345,6 +345,28 @@ func TestKeyThatIsNeverSettledSeldomRequestsStamps(t *testing.T) {
 	}
 }
 
+func TestOwnerWithANewDiskIsAvoided(t *testing.T) {
+	for lost := 1; lost < 3; lost++ {
+		s := sim.AtomicCluster(t, 3, 3)
+		owners, _ := s.Owners(key)
+		put(t, s, owners[0], key, "v")
+		s.RunFor(time.Second)
+		owners[lost].Crash()
+		owners[lost].Disk = s.NewDisk()
+		owners[lost].Start()
+		s.RunFor(time.Minute)
+		unsettled := 0
+		for range 50 {
+			if _, isSettled := read(t, s, owners[0], key); !isSettled {
+				unsettled++
+			}
+		}
+		if !owners[lost].Has(key) || unsettled > 1 {
+			t.Errorf("%d of 50 reads were not settled; repaired: %v", unsettled, owners[lost].Has(key))
+		}
+	}
+}
+
 // touched records the keys that a replica is told of.
 type touched map[uint64]bool
 
