@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"errors"
 	"time"
 
 	"kvd/lsm/budget"
@@ -19,24 +20,33 @@ type Vector struct {
 	Done func(err error)
 }
 
+// ErrContended fails a snapshot whose keys keep changing.
+var ErrContended = settled.ErrContended
+
 // ReadVectors passes reads to the core as one batch. It does not block.
 func (c *Cluster) ReadVectors(all []*Vector) {
 	err := c.admission.checkServing()
-	if err == nil && c.workers.isBacklogged() {
-		err = wire.ErrOverloaded
-	}
+	isBacklogged := c.workers.isBacklogged()
 
 	now := time.Now()
 	s := c.loop.newStepBatch()
 	started := make([]*Vector, 0, len(all))
 	for _, v := range all {
-		if err := checkVector(v, err); err != nil {
+		err := checkVector(v, err)
+		if err == nil && isBacklogged && !v.EndsHold {
+			err = wire.ErrOverloaded
+		}
+		if err != nil {
 			v.Done(err)
 			continue
 		}
 		started = append(started, v)
-		s.calls = append(s.calls, pendingCall{kind: wire.KindRead, began: now,
-			moreKeys: len(v.Keys) - 1, respond: func(resp []byte) { c.finishVector(v, resp) }})
+		call := pendingCall{kind: wire.KindRead, began: now, isAttempt: v.IsOptimistic,
+			respond: func(resp []byte) { c.finishVector(v, resp) }}
+		if !v.EndsHold {
+			call.moreKeys = len(v.Keys) - 1
+		}
+		s.calls = append(s.calls, call)
 	}
 
 	isOpen := c.calls.register(s)
@@ -61,7 +71,10 @@ func checkVector(v *Vector, refusal error) error {
 }
 
 func (c *Cluster) finishVector(v *Vector, resp []byte) {
-	if _, err := wire.DecodeResponse(resp); err != nil {
+	if _, err := wire.DecodeResponse(resp); err != nil || v.EndsHold {
+		if errors.Is(err, wire.ErrOverloaded) && v.Err != nil { // only the core reports overload
+			err = v.Err
+		}
 		v.Done(err)
 		return
 	}

@@ -117,16 +117,23 @@ func (t *holdTable) txnDone(e *env.Env, txn *wire.Txn, hasWritten bool) {
 	}
 }
 
+// maxForwardedWait lets a forwarded write begin before its sender may give up (see isOutdated), or
+// takes this node for silent.
+const maxForwardedWait = min(maxCarryOver, env.SilentAfter) * 4 / 5
+
 // awaitsReadHolds reports whether a write must wait for a snapshot, and if so wakes it later.
 func (r *casOp) awaitsReadHolds(e *env.Env) bool {
+	limit := (r.deadline - r.began) / 2
+	if r.from.Node != "" {
+		limit = min(limit, maxForwardedWait)
+	}
 	id := r.id
-	wait := e.DeferForReadHolds(&r.op, r.began, r.began+(r.deadline-r.began)/2, func() {
+	wait := e.DeferForReadHolds(&r.op, r.began, r.began+limit, func() {
 		if r, ok := e.Ops[id].(*casOp); ok {
 			r.wakeIn(e, 0)
 		}
 	})
 	if wait > 0 {
-		r.wasDeferred = true
 		r.wakeIn(e, wait)
 	}
 	return wait > 0

@@ -15,9 +15,11 @@ import (
 //
 //	body: milliseconds uvarint | ( difference from the previous leaf uvarint )*
 type hold struct {
-	id     uint64 // 0 before it is placed
-	leaves []uint32
-	nodes  []ring.NodeID
+	id       uint64 // 0 before it is placed
+	leaves   []uint32
+	nodes    []ring.NodeID
+	length   time.Duration // when it was last placed
+	renewals int
 }
 
 const (
@@ -27,6 +29,8 @@ const (
 	maxHoldTime = 5 * time.Second
 	// holdMargin is how many times as long as its last attempt a snapshot may hold its keys.
 	holdMargin = 4
+	// usualRounds is more than it takes until the writes that were in flight are done.
+	usualRounds = 4
 )
 
 func newHold(e *env.Env, id uint64, keys [][]byte) hold {
@@ -49,10 +53,14 @@ func newHold(e *env.Env, id uint64, keys [][]byte) hold {
 	return h
 }
 
-// place begins or renews the hold, for an attempt that is expected to take the given time.
+// place begins or renews the hold, for an attempt that is expected to take the given time. A hold
+// that does not suffice grows, because the writes that have waited for its length pass it.
 func (h *hold) place(e *env.Env, expected time.Duration) {
-	length := min(max(holdMargin*expected, minHoldTime), maxHoldTime)
-	h.send(e, env.ReadHold{ID: h.id, Leaves: h.leaves, Length: length})
+	if h.renewals++; h.renewals%usualRounds == 0 {
+		h.length *= 2
+	}
+	h.length = min(max(h.length, holdMargin*expected, minHoldTime), maxHoldTime)
+	h.send(e, env.ReadHold{ID: h.id, Leaves: h.leaves, Length: h.length})
 }
 
 func (h *hold) end(e *env.Env) { h.send(e, env.ReadHold{ID: h.id}) }

@@ -204,6 +204,21 @@ func TestLargeSnapshotBesideWritersDelaysThemOnlyBriefly(t *testing.T) {
 	}
 }
 
+// The sender of a forwarded write may give up after half a second, and write newer values.
+func TestLongHoldDoesNotOutlastAForwardedWrite(t *testing.T) {
+	s := sim.AtomicCluster(t, 3, 3)
+	owners, _ := s.Owners(key)
+	put(t, s, owners[0], key, "old")
+	put(t, s, owners[1], key, "old") // so that the next write needs one attempt
+	owners[0].Core.Env.PlaceReadHold(&env.ReadHold{ID: 1, Leaves: []uint32{env.HeldLeaf([]byte(key))},
+		Length: 5 * time.Second})
+	began := s.Net.Now()
+	put(t, s, owners[1], key, "new")
+	if took := s.Net.Now() - began; took < 150*time.Millisecond || took > 250*time.Millisecond {
+		t.Errorf("the write took %v", took)
+	}
+}
+
 func TestHoldOfADeadNodeEndsByItself(t *testing.T) {
 	s := sim.AtomicCluster(t, 5, 3)
 	_, others := s.Owners("atomic/0")

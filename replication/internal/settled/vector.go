@@ -37,7 +37,7 @@ type Vector struct {
 	Values []Value // for each key; the node reuses the memory of this slice
 	Bytes  int     // of the values
 	Now    int64   // the time of the read, in Unix milliseconds
-	// Err is why the read of the key at FailedAt has failed, unless this is a snapshot.
+	// Err is why the read of the key at FailedAt has failed, or why a snapshot has.
 	Err      error
 	FailedAt int
 }
@@ -392,7 +392,10 @@ func (op *vectorOp) succeed(e *env.Env) {
 	op.end(e, []byte{byte(wire.StatusOK)})
 }
 
-func (op *vectorOp) fail(e *env.Env, err error) { op.end(e, wire.AppendOpError(nil, err)) }
+func (op *vectorOp) fail(e *env.Env, err error) {
+	op.Err = err // the response lacks its details
+	op.end(e, wire.AppendOpError(nil, err))
+}
 
 func (op *vectorOp) end(e *env.Env, response []byte) {
 	op.isOver = true

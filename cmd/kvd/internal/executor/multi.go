@@ -10,6 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/budget"
 	"kvd/replication/client"
+	"kvd/replication/cluster"
 	"kvd/replication/ring"
 )
 
@@ -232,10 +233,10 @@ func (m *multi) try(s step, execute func(frontend.Command) error) error {
 		m.hasWritten.Store(true)
 	}
 	// A command's own error, such as WRONGTYPE, is part of its reply and is not returned here. It
-	// fails only that command, as in Redis, and so does ErrNotLinearizable. Any other error is a
-	// failure of the store. Going on after it would apply commands out of order, and each might
-	// wait for its own timeout.
-	if err != nil && !errors.Is(err, client.ErrNotLinearizable) {
+	// fails only that command, as in Redis, and so do ErrNotLinearizable and a contended snapshot.
+	// Any other error is a failure of the store. Going on after it would apply commands out of
+	// order, and each might wait for its own timeout.
+	if err != nil && !isAny(err, client.ErrNotLinearizable, cluster.ErrContended) {
 		m.failure.CompareAndSwap(nil, &err)
 	}
 	return err

@@ -49,7 +49,7 @@ func (x *Executor) runSnapshot(ctx context.Context, c *frontend.Command) error {
 		// An attempt may have ended long before its last page.
 		a = snapshotAttempt{hold: rand.Uint64() | 1, holdTime: max(time.Since(began), 2*a.holdTime)}
 	}
-	return errContended
+	return cluster.ErrContended
 }
 
 // trySnapshot makes one attempt. It fails with errConflict if the pages of a collection have
@@ -96,8 +96,11 @@ func (x *Executor) takeSnapshot(ctx context.Context, c *frontend.Command, a snap
 		v.vector.Hold, v.vector.HoldTime = a.hold, a.holdTime
 
 		err := v.fetch(ctx, deadline)
-		if a.isOptimistic && errors.Is(err, client.ErrOverloaded) {
-			return nil, errConflict
+		if errors.Is(err, cluster.ErrContended) {
+			if a.isOptimistic {
+				err = errConflict
+			}
+			return nil, err
 		}
 		isLate := time.Since(began) >= retryTimeout(err) || ctx.Err() != nil
 		if err == nil || isLate {

@@ -39,7 +39,7 @@ func (x *Executor) newViewGroup(ctx context.Context, b frontend.Batch, width int
 	}
 
 	v.vector.IsSnapshot = v.list.HasRepeatedTag
-	v.vector.IsOptimistic = true // a group needs no snapshot to keep the order
+	v.vector.IsOptimistic = v.vector.IsSnapshot // a group can keep the order without one
 	v.vector.MaxBytes = 2 * frontend.MaxBatchBytes
 	v.group = viewGroup{view: v, ctx: ctx, batch: b, width: width, began: time.Now()}
 	return &v.group

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/simnet"
+	"kvd/replication/cluster"
 )
 
 func byNumber(a, b string) int { return number(a) - number(b) }
@@ -109,6 +110,23 @@ func TestSlowReadOfABusyHashSucceedsInAMulti(t *testing.T) {
 		whileWriting(func(round int) { writer.expect(t, fmt.Sprint("SADD s ", round, " => 1")) }, func() {
 			reader.expect(t, "GET x; SMEMBERS s => nil [", "INCR a; GET x; SMEMBERS s; INCR b => 1 nil [", "GET b => 1")
 		})
+	})
+}
+
+func TestContendedReadDoesNotStopAMulti(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var reads atomic.Int64
+		c := startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
+			if call.key == "atomic/busy" && reads.Add(1) > 1 { // the first read is that of the simulation
+				return &fault{err: cluster.ErrContended}
+			}
+			return nil
+		})
+		got := c.process(0).dial(viaRedis).multi("INCR a", "MGET x busy", "INCR b").results()
+		if len(got) != 3 || got[0] != "1" || !strings.Contains(got[1], "keep changing") || got[2] != "1" {
+			t.Errorf("got %q", got)
+		}
 	})
 }
 

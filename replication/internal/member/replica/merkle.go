@@ -19,8 +19,7 @@ import (
 // built or isUnused requires both locks.
 type merkleState struct {
 	mu        sync.Mutex
-	tree      *ring.Tree                // writes since tracking began, everything once built; nil if empty
-	lastRead  atomic.Pointer[ring.Tree] // only for Replica.PrefetchLeaf
+	tree      *ring.Tree // writes since tracking began, everything once built; nil if empty
 	tracked   bool
 	built     bool
 	persisted bool   // the store has the leaves; guarded by partition.mu
@@ -29,6 +28,8 @@ type merkleState struct {
 	rootValid bool
 	changedAt int64 // wall clock of the last change, in Unix milliseconds
 	isUnused  bool  // the store was empty at Open, and no object was written since
+
+	lastRead atomic.Pointer[ring.Tree] // only for Replica.PrefetchLeaf
 
 	pendingReindexes atomic.Int32 // unfinished rebuilds of the tombstone index
 }
