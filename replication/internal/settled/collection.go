@@ -28,6 +28,18 @@ type collection struct {
 	caches   ring.CacheBuckets
 	hedgeAt  time.Duration // env.Never after the hedge
 	giveUpAt time.Duration
+
+	// first is the initial memory of the slices above. It suffices for one key.
+	first struct {
+		peers    [2]peer
+		requests [1]request
+		entries  [1]requestEntry
+		body     [requestHeadBytes + entryBytes]byte
+		ready    [1]replica.Probe
+		work     replica.ProbeWork
+	}
+	hasProbed bool    // first.work is in use
+	finding   finding // the one that is being passed to a client
 }
 
 // item is one key of a collection.
@@ -112,6 +124,10 @@ const (
 func (c *collection) begin(e *env.Env) {
 	c.id = e.NewID()
 	c.undecided = len(c.items)
+	c.peers, c.requests = c.first.peers[:0], c.first.requests[:0]
+	if len(c.items) == 1 {
+		c.ready = c.first.ready[:0]
+	}
 	c.place = e.Place
 	c.caches = c.reader.Caches()
 	c.giveUpAt = e.Now.Since + maxWait + e.Slack()
@@ -233,8 +249,13 @@ func (c *collection) addEntry(p *peer, entry requestEntry) {
 	if p.open < 0 {
 		p.open = len(c.requests)
 		left := len(c.items) - int(entry.item)
-		c.requests = append(c.requests, request{to: p.id, entries: make([]requestEntry, 0, left),
-			body: appendRequestHead(make([]byte, 0, requestHeadBytes+left*entryBytes), p.open)})
+		entries, body := c.first.entries[:0], c.first.body[:0]
+		if left > 1 || p.open > 0 {
+			entries = make([]requestEntry, 0, left)
+			body = make([]byte, 0, requestHeadBytes+left*entryBytes)
+		}
+		c.requests = append(c.requests,
+			request{to: p.id, entries: entries, body: appendRequestHead(body, p.open)})
 	}
 	a, it := &c.requests[p.open], &c.items[entry.item]
 	a.entries = append(a.entries, entry)
@@ -319,7 +340,14 @@ func (c *collection) agreed(e *env.Env, i int32) {
 
 // probe reads the objects of the items that are ready from the local replica.
 func (c *collection) probe(e *env.Env, fromDisk bool) {
-	startProbes(e, c.ready, fromDisk, func(w *replica.Work) {
+	if len(c.ready) == 0 {
+		return
+	}
+	var memory *replica.ProbeWork
+	if !c.hasProbed {
+		memory, c.hasProbed = &c.first.work, true
+	}
+	startProbes(e, c.ready, fromDisk, memory, func(w *replica.Work) {
 		w.For = env.ForProbe
 		w.ID = c.id
 		replica.SetDeadline(w, c.giveUpAt)
@@ -327,14 +355,20 @@ func (c *collection) probe(e *env.Env, fromDisk bool) {
 	c.ready = nil
 }
 
-// startProbes submits probes as Work, which address completes.
-func startProbes(e *env.Env, probes []replica.Probe, fromDisk bool, address func(*replica.Work)) {
+// startProbes submits probes as Work, which address completes. The first uses memory, unless that
+// is nil.
+func startProbes(e *env.Env, probes []replica.Probe, fromDisk bool, memory *replica.ProbeWork,
+	address func(*replica.Work)) {
 	size := max(len(probes), 1)
 	if fromDisk {
 		size = replica.MaxDiskProbes
 	}
 	for chunk := range slices.Chunk(probes, size) {
-		w := replica.NewProbeWork(chunk, fromDisk)
+		if memory == nil {
+			memory = new(replica.ProbeWork)
+		}
+		w := memory.Init(chunk, fromDisk)
+		memory = nil
 		address(w)
 		e.Do(w)
 	}
@@ -386,21 +420,22 @@ func (c *collection) judge(e *env.Env, it *item) {
 		return
 	}
 
-	f := finding{stamp: it.Stamp, isLarge: it.outcome == replica.ProbeLarge,
+	f := &c.finding
+	*f = finding{stamp: it.Stamp, isLarge: it.outcome == replica.ProbeLarge,
 		isRecord: it.leaf.IsRecord, generation: it.generation, now: e.Clocks.ExpiryTime(),
 		part: it.leaf.Part, owners: c.place.Owners(it.leaf.Part), reported: it.reported}
 	if it.outcome != replica.ProbeRead || !f.decode(&c.reader.arena, it.object) {
-		c.miss(e, it, &f)
+		c.miss(e, it, f)
 		return
 	}
 	if f.isRecord && f.record.At != 0 && f.record.At.Round() <= it.Copied { // it may be a copy
 		copier := f.owners[it.copier]
 		c.reader.Backoff.noteCopy(it.leaf, copier, copier == e.Self)
-		c.decide(e, it, &f)
+		c.decide(e, it, f)
 		return
 	}
 	if end := int64(f.record.Expires); end != 0 && (end <= f.now || e.Clocks.Fault() != nil) {
-		c.decide(e, it, &f)
+		c.decide(e, it, f)
 		return
 	}
 
@@ -414,7 +449,7 @@ func (c *collection) judge(e *env.Env, it *item) {
 		}
 	}
 	c.reader.Backoff.note(it.leaf, true)
-	c.decide(e, it, &f)
+	c.decide(e, it, f)
 }
 
 // decode sets the object and the record of f, and reports whether they are well formed.

@@ -3,6 +3,7 @@ package settled
 import (
 	"bytes"
 	"encoding/binary"
+	"slices"
 
 	"kvd/replication/fields"
 	"kvd/replication/internal/member/env"
@@ -55,13 +56,13 @@ type query struct {
 	replica.Report
 }
 
-// decodeRequest returns queries whose keys alias body.
-func decodeRequest(body []byte) (number int, queries []query, ok bool) {
+// decodeRequest returns queries whose keys alias body. It may use the memory of dst.
+func decodeRequest(dst []query, body []byte) (number int, queries []query, ok bool) {
 	d := fields.Decoder{Rest: body}
 	if head := d.Take(requestHeadBytes); head != nil {
 		number = int(binary.LittleEndian.Uint16(head))
 	}
-	queries = make([]query, 0, min(len(d.Rest)/entryBytes, maxCollectionKeys))
+	queries = slices.Grow(dst[:0], min(len(d.Rest)/entryBytes, maxCollectionKeys))
 	for len(d.Rest) >= entryBytes && len(queries) < maxCollectionKeys {
 		b := d.Take(entryBytes)
 		q := query{Leaf: replica.Leaf{Part: ring.Partition(binary.LittleEndian.Uint16(b)),
@@ -138,7 +139,7 @@ type peerRequest struct {
 // peerQueries handles a MsgStamps.
 func (r *Reader) peerQueries(from ring.NodeID, m *env.Message) {
 	e := r.env
-	number, queries, ok := decodeRequest(m.Body)
+	number, queries, ok := decodeRequest(make([]query, 0, fewQueries), m.Body)
 	if !ok {
 		e.Counts.Malformed++
 		return
@@ -155,8 +156,8 @@ func (r *Reader) peerQueries(from ring.NodeID, m *env.Message) {
 
 	var keys replica.Arena
 	var probes []replica.Probe
-	body := make([]byte, 0, requestHeadBytes+len(queries)*usualReportBytes)
-	body = appendRequestHead(body, number)
+	body := make([]byte, 0, requestHeadBytes+fewQueries*usualReportBytes)
+	body = slices.Grow(appendRequestHead(body, number), len(queries)*usualReportBytes)
 	for i := range queries {
 		if q := &queries[i]; q.key != nil && q.Stamp != 0 {
 			probes = append(probes, replica.Probe{Key: keys.Copy(q.key), Leaf: q.Leaf,
@@ -171,13 +172,19 @@ func (r *Reader) peerQueries(from ring.NodeID, m *env.Message) {
 	}
 
 	// The stamps wait for the objects that are in memory, with which they share a message.
-	startProbes(e, probes, false, func(w *replica.Work) {
+	request := &peerRequest{number: number, queries: make([]query, len(queries)),
+		unsent: append([]byte(nil), body...)}
+	copy(request.queries, queries)
+	startProbes(e, probes, false, nil, func(w *replica.Work) {
 		w.For, w.From, w.ID = env.ForPeerProbe, from, m.ID
-		replica.SetProbeState(w, &peerRequest{number: number, queries: queries, unsent: body})
+		replica.SetProbeState(w, request)
 	})
 }
 
-const usualReportBytes = 12
+const (
+	usualReportBytes = 12
+	fewQueries       = 8 // are decoded on the stack
+)
 
 // probedForPeer sends the objects that a Work has read, and continues with the others. Each
 // request has one Work at a time, because stateless shards run concurrently.
@@ -209,7 +216,7 @@ func (r *Reader) probedForPeer(w *replica.Work) {
 	if n := min(len(a.uncached), replica.MaxDiskProbes); fromDisk {
 		left, a.uncached = a.uncached[:n:n], a.uncached[n:]
 	}
-	startProbes(e, left, fromDisk, func(next *replica.Work) {
+	startProbes(e, left, fromDisk, nil, func(next *replica.Work) {
 		next.For, next.From, next.ID = w.For, w.From, w.ID
 		replica.SetProbeState(next, a)
 	})

@@ -31,7 +31,7 @@ func FuzzDecodeRequest(f *testing.F) {
 	withObject := appendEntry(appendRequestHead(nil, 3), replica.LeafOf(key, true), key)
 	f.Add(appendEntry(withObject, replica.Leaf{Part: 7}, nil))
 	f.Fuzz(func(t *testing.T, body []byte) {
-		number, queries, ok := decodeRequest(body)
+		number, queries, ok := decodeRequest(nil, body)
 		again := appendRequestHead(nil, number)
 		for _, q := range queries {
 			again = appendEntry(again, q.Leaf, q.key)

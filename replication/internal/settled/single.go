@@ -21,12 +21,17 @@ type single struct {
 	key, raw               []byte
 	deadline               time.Duration
 	tellExpiry, tellDetail bool
+	queue                  [1]item // the memory of Reader.queue while this is its only key
 }
 
 // Read serves a valid request for which Takes is true. It takes ownership of raw, the encoding of
 // op. Without raw, it refuses a key that is not settled as overloaded.
 func (r *Reader) Read(from env.Origin, op *wire.Op, raw []byte, deadline time.Duration) {
-	s := &single{r, from, op.Key, raw, deadline, op.TellExpiry, op.TellDetail}
+	s := &single{reader: r, from: from, key: op.Key, raw: raw, deadline: deadline,
+		tellExpiry: op.TellExpiry, tellDetail: op.TellDetail}
+	if r.queue == nil {
+		r.queue = s.queue[:0]
+	}
 	r.queue = append(r.queue, item{key: op.Key, client: s, deadline: deadline})
 }
 

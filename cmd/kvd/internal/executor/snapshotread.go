@@ -77,9 +77,22 @@ func (x *Executor) trySnapshot(ctx context.Context, c *frontend.Command, a snaps
 	return err
 }
 
+// maxSnapshotKeys limits the keys of the snapshots in flight. A snapshot cannot be narrowed to fit
+// the frontend.Window, so the rest of a burst waits before its timeout begins.
+const maxSnapshotKeys = 8192
+
 // takeSnapshot returns a view of the keys of c. It repeats the read as a client would.
 func (x *Executor) takeSnapshot(ctx context.Context, c *frontend.Command, a snapshotAttempt) (
 	*view, error) {
+	turn := min(int64(len(c.Keys)), maxSnapshotKeys/4) // a huge one leaves room for others
+	if !x.snapshotKeys.TryAcquire(turn) {
+		x.window.NoteDelay(ctx)
+		if err := x.snapshotKeys.Acquire(ctx, turn); err != nil {
+			return nil, err
+		}
+	}
+	defer x.snapshotKeys.Release(turn)
+
 	// The time grows with the keys, which the node may have to read a few at a time.
 	const timePerKey = 250 * time.Microsecond
 	began := time.Now()

@@ -43,17 +43,26 @@ const (
 	maxProbeChunkBytes = 32 << 10
 )
 
-// probeList is the state of a WorkProbe.
-type probeList struct {
+// ProbeWork is a WorkProbe with its state.
+type ProbeWork struct {
 	all           []Probe
 	needsPrefetch bool
 	isPrefetched  bool
 	state         any // see SetProbeState
+
+	// These save allocations.
+	work   Work
+	name   [64]byte
+	object [usualObjectBytes]byte
 }
 
-// NewProbeWork returns the Work that executes probes. Unless fromDisk is set, it reads only memory.
-func NewProbeWork(probes []Probe, fromDisk bool) *Work {
-	return &Work{Kind: WorkProbe, probes: &probeList{all: probes, needsPrefetch: fromDisk}}
+const usualObjectBytes = 160
+
+// Init returns the Work that executes probes. Unless fromDisk is set, it reads only memory.
+func (p *ProbeWork) Init(probes []Probe, fromDisk bool) *Work {
+	p.all, p.needsPrefetch = probes, fromDisk
+	p.work.Kind, p.work.probes = WorkProbe, p
+	return &p.work
 }
 
 // ProbesOf returns the probes of a WorkProbe.
@@ -73,9 +82,10 @@ func (r *Replica) probe(w *Work) error {
 		return errWouldWait
 	}
 
-	const usualObjectBytes = 160
-	name := make([]byte, 0, 128)
-	free := make([]byte, 0, min(len(list.all)*usualObjectBytes, maxProbeChunkBytes))
+	name, free := list.name[:0], list.object[:0]
+	if len(list.all) > 1 {
+		free = make([]byte, 0, min(len(list.all)*usualObjectBytes, maxProbeChunkBytes))
+	}
 	total := 0
 	for i := range list.all {
 		p := &list.all[i]
@@ -101,7 +111,7 @@ func (r *Replica) probe(w *Work) error {
 }
 
 // readProbed appends the object under a storage key to dst.
-func (st *objectStore) readProbed(list *probeList, dst, name []byte) ([]byte, ProbeOutcome) {
+func (st *objectStore) readProbed(list *ProbeWork, dst, name []byte) ([]byte, ProbeOutcome) {
 	object, done, err := st.store.TryGet(dst, name)
 	switch engine, isEngine := st.store.(EngineStore); {
 	case done:
