@@ -370,9 +370,9 @@ func TestNewDiskAwaitsTheSuccessorOfAnOwner(t *testing.T) {
 		far = others[1]
 	}
 	s.lose(emptied)
-	s.Until(t, "the new disk is recorded", emptied.Core.Env.OnRecordedDisk)
 	s.Net.Cut(emptied.Name, far.Name) // so that it keeps catching up on other partitions
 	s.Net.Cut(far.Name, emptied.Name)
+	s.Until(t, "the new disk is recorded", emptied.Core.Env.OnRecordedDisk)
 	counts := func() bool { return emptied.Core.Repair.CatchUp.ReadsCount(part) }
 	s.Until(t, "it has copied the partition", counts)
 	if err := s.ChangeMembers(s.missed[0], ring.Change{Do: ring.Drain, Node: outgoing.ID}); err != nil {

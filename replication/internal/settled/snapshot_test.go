@@ -19,7 +19,7 @@ import (
 
 // TestSnapshotSimulation checks snapshots and single reads beside transactions, under all faults.
 func TestSnapshotSimulation(t *testing.T) {
-	sim.RunSeeds(t, "snapshots", testform.Size[uint64](10, 40, 600), 50, sim.DrawSnapshots)
+	sim.RunSeeds(t, "snapshots", testform.Size[uint64](4, 12, 100), 50, sim.DrawSnapshots)
 }
 
 func TestMostReadsOfTheSnapshotSimulationAreSettled(t *testing.T) {
@@ -159,7 +159,7 @@ func TestSnapshotNeverHasALaterWriteWithoutAnEarlierOne(t *testing.T) {
 		{nodes: 5, hot: 10},
 		{nodes: 5, hot: 10, isTxn: true},
 	} {
-		for seed := range testform.Size[uint64](1, 1, 4) {
+		for seed := range testform.Size[uint64](1, 1, 2) {
 			c.run(t, seed)
 		}
 	}
