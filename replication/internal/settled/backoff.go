@@ -2,6 +2,7 @@ package settled
 
 import (
 	"sync/atomic"
+	"time"
 
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
@@ -14,7 +15,8 @@ import (
 type Backoff struct {
 	groups [ring.Partitions][groupsPerPartition]atomic.Uint32 // misses<<8 | attempts to skip
 	// copiers has the number of a peer whose copies have unsettled a key of each partition, or 0.
-	copiers [ring.Partitions]atomic.Uint32
+	copiers     [ring.Partitions]atomic.Uint32
+	pausedUntil atomic.Int64 // a time.Duration
 }
 
 const (
@@ -27,7 +29,10 @@ func (b *Backoff) groupOf(l replica.Leaf) *atomic.Uint32 {
 }
 
 // skips reports whether the next read of a leaf should make no attempt.
-func (b *Backoff) skips(l replica.Leaf) bool {
+func (b *Backoff) skips(l replica.Leaf, now time.Duration) bool {
+	if int64(now) < b.pausedUntil.Load() {
+		return true
+	}
 	group := b.groupOf(l)
 	state := group.Load()
 	if uint8(state) > 0 {
@@ -63,3 +68,10 @@ func (b *Backoff) avoids(part ring.Partition, owner ring.NodeID) bool {
 	copier := b.copiers[part].Load()
 	return copier != 0 && copier == owner.Number()
 }
+
+// slowProbe is a wait for the local disk during which a leaf is likely to change. The read would
+// then have to wait in the same queue again.
+const slowProbe = 50 * time.Millisecond
+
+// pause skips all attempts for a while, because a probe is slow.
+func (b *Backoff) pause(now time.Duration) { b.pausedUntil.Store(int64(now + time.Second)) }

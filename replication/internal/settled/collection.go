@@ -24,10 +24,11 @@ type collection struct {
 	requests []request
 	ready    []replica.Probe // for the next Work
 
-	place    *ring.Placement // at the beginning; positions of owners refer to it
-	caches   ring.CacheBuckets
-	hedgeAt  time.Duration // env.Never after the hedge
-	giveUpAt time.Duration
+	place         *ring.Placement // at the beginning; positions of owners refer to it
+	caches        ring.CacheBuckets
+	hedgeAt       time.Duration // env.Never after the hedge
+	giveUpAt      time.Duration // on the peers
+	began, latest time.Duration // latest leaves half of the time to the ordinary reads
 
 	// first is the initial memory of the slices above. It suffices for one key.
 	first struct {
@@ -109,8 +110,8 @@ type requestEntry struct {
 const (
 	// minHedgeDelay keeps the timers of reads from waking a busy node all the time.
 	minHedgeDelay = 10 * time.Millisecond
-	// maxWait limits the wait for peers that respond, and for the local disk. It is long, because
-	// ordinary reads would add to their load.
+	// maxWait limits the wait for peers that respond. It is long, because ordinary reads would add
+	// to their load.
 	maxWait = time.Second
 	// checkInterval is the time between checks whether the peers still respond.
 	checkInterval = 50 * time.Millisecond
@@ -130,7 +131,7 @@ func (c *collection) begin(e *env.Env) {
 	}
 	c.place = e.Place
 	c.caches = c.reader.Caches()
-	c.giveUpAt = e.Now.Since + maxWait + e.Slack()
+	c.began, c.latest = e.Now.Since, env.Never
 	isEnabled := ring.HasNewFeatures(e.Level()) && !e.Off.Settled && !e.IsReverted()
 	isSlow := e.IsSuspect(e.Self)
 	for i := range c.items {
@@ -140,7 +141,7 @@ func (c *collection) begin(e *env.Env) {
 	}
 	for i := range c.items {
 		it := &c.items[i]
-		c.giveUpAt = min(c.giveUpAt, e.Now.Since+(it.deadline-e.Now.Since)/2)
+		c.latest = min(c.latest, c.began+(it.deadline-c.began)/2)
 		switch {
 		case !isEnabled || !c.plan(e, int32(i), isSlow):
 			c.decide(e, it, &finding{})
@@ -151,6 +152,7 @@ func (c *collection) begin(e *env.Env) {
 
 	if c.undecided > 0 {
 		e.Begin(c.id, c)
+		c.giveUpAt = min(c.began+maxWait+e.Slack(), c.latest)
 		c.hedgeAt = e.Now.Since + c.send(e)
 		e.WakeAt(c.id, min(c.hedgeAt, c.giveUpAt))
 		c.probe(e, false)
@@ -162,7 +164,7 @@ func (c *collection) begin(e *env.Env) {
 func (c *collection) plan(e *env.Env, i int32, isSlow bool) bool {
 	r, it := c.reader, &c.items[i]
 	part := it.leaf.Part
-	isSkipped := it.purpose == forRead && r.Backoff.skips(it.leaf)
+	isSkipped := it.purpose == forRead && r.Backoff.skips(it.leaf, e.Now.Since)
 	if !it.maySettle || isSkipped || !mayCollect(e, part) {
 		return false
 	}
@@ -350,7 +352,7 @@ func (c *collection) probe(e *env.Env, fromDisk bool) {
 	startProbes(e, c.ready, fromDisk, memory, func(w *replica.Work) {
 		w.For = env.ForProbe
 		w.ID = c.id
-		replica.SetDeadline(w, c.giveUpAt)
+		replica.SetDeadline(w, c.latest)
 	})
 	c.ready = nil
 }
@@ -510,16 +512,40 @@ func (c *collection) Wake(e *env.Env) {
 			}
 		}
 	}
+	isDiskLate := now >= min(c.began+c.diskPatience(e), c.latest)
 	for i := range c.items {
 		it := &c.items[i]
+		if it.isLocal && it.missing <= 0 { // it waits for the local replica
+			if !it.isDecided && now >= c.began+slowProbe {
+				c.reader.Backoff.pause(now)
+			}
+			if !it.isDecided && isDiskLate {
+				c.miss(e, it, &finding{})
+			}
+			continue
+		}
 		isHopeless := expected[i] < it.missing || (it.lacksObject() && expected[i] == 0)
 		if !it.isDecided && (now >= c.giveUpAt || isHopeless) {
 			c.decide(e, it, &finding{})
 		}
 	}
 	if c.undecided > 0 {
-		e.WakeAt(c.id, min(now+checkInterval, c.giveUpAt))
+		e.WakeAt(c.id, now+checkInterval)
 	}
+}
+
+// diskPatience returns how long to wait for the local replica. If it is much slower than those of
+// the peers, ordinary reads are faster, and their latencies reveal that this node is slow. If all
+// are overloaded, those would only add to the load.
+func (c *collection) diskPatience(e *env.Env) time.Duration {
+	const margin = 4
+	fastest := env.Never / margin
+	for _, m := range c.place.Members {
+		if l := e.Links[m.ID]; l != nil && l.Up {
+			fastest = min(fastest, l.Mean())
+		}
+	}
+	return min(max(margin*fastest, checkInterval), c.latest-c.began)
 }
 
 func (c *collection) hedge(e *env.Env) {
