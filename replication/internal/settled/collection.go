@@ -512,7 +512,7 @@ func (c *collection) Wake(e *env.Env) {
 			}
 		}
 	}
-	isDiskLate := now >= min(c.began+c.diskPatience(e), c.latest)
+	isDiskLate := now >= min(c.began+c.diskTimeout(e), c.latest)
 	for i := range c.items {
 		it := &c.items[i]
 		if it.isLocal && it.missing <= 0 { // it waits for the local replica
@@ -534,10 +534,10 @@ func (c *collection) Wake(e *env.Env) {
 	}
 }
 
-// diskPatience returns how long to wait for the local replica. If it is much slower than those of
+// diskTimeout returns how long to wait for the local replica. If it is much slower than those of
 // the peers, ordinary reads are faster, and their latencies reveal that this node is slow. If all
 // are overloaded, those would only add to the load.
-func (c *collection) diskPatience(e *env.Env) time.Duration {
+func (c *collection) diskTimeout(e *env.Env) time.Duration {
 	const margin = 4
 	fastest := env.Never / margin
 	for _, m := range c.place.Members {
