@@ -286,6 +286,10 @@ func (w *idempotentWrite) commit(ctx context.Context, t Txn, o outcome) (outcome
 		return outcome{}, err
 	}
 
+	if w.record.slots > 0 {
+		value = append(value, make([]byte, wire.VersionSlotBytes*w.record.slots)...)
+		t.Home, t.recordsVersions = w.record.key, n > 0
+	}
 	t.Checks = append(t.Checks, Check{w.record.key, IfAbsent})
 	t.Writes = append(t.Writes[:n:n], TxnWrite{Key: w.record.key, Value: value, TTL: recordTTL})
 	result, err := w.c.Transact(ctx, t)

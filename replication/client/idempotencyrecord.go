@@ -44,9 +44,14 @@ type outcome struct {
 //	failedCheck+1 uvarint | for each read: version, revision, expires uvarint | value field
 //
 // The value field is empty if there is no value, and otherwise has the byte 1 and the value.
+//
+// If the request spans partitions, a slot for each write follows the ciphertext. The coordinator
+// stores there the revisions of the writes outside the record's partition; see
+// wire.Txn.RecordsVersions. A standalone node of version 1.2 has records without slots.
 type record struct {
 	key    []byte
 	cipher cipher.AEAD
+	slots  int
 }
 
 // newRecord returns the record for r, whose encoding is op. The record belongs to the first written
@@ -62,7 +67,11 @@ func newRecord(r *idempotentRequest, op *wire.Op) record {
 	block, _ := aes.NewCipher(secret[:]) // neither call can fail with this key size
 	aead, _ := cipher.NewGCMWithRandomNonce(block)
 	prefix := owner[:min(len(owner), access.MaxPrefixBytes)]
-	return record{ring.IdempotencyRecord(prefix, owner, [16]byte(id[:])), aead}
+	rec := record{key: ring.IdempotencyRecord(prefix, owner, [16]byte(id[:])), cipher: aead}
+	if op.Txn.SpansPartitions() {
+		rec.slots = len(op.Txn.Writes)
+	}
+	return rec
 }
 
 // seal returns the value that records o. If the reads are too large, a request that would write is
@@ -93,7 +102,13 @@ func (r record) seal(o outcome, hasWrites bool) ([]byte, error) {
 
 // open returns the outcome of a request, given the state of its record.
 func (r record) open(stored KeyState, request *idempotentRequest) (outcome, error) {
-	plain, err := r.cipher.Open(nil, nil, stored.Value, nil)
+	end := max(len(stored.Value)-wire.VersionSlotBytes*r.slots, 0)
+	slots := stored.Value[end:]
+	plain, err := r.cipher.Open(nil, nil, stored.Value[:end], nil)
+	if err != nil {
+		slots = nil
+		plain, err = r.cipher.Open(nil, nil, stored.Value, nil)
+	}
 	if err != nil {
 		return outcome{}, ErrIdempotencyKeyReused
 	}
@@ -103,7 +118,7 @@ func (r record) open(stored KeyState, request *idempotentRequest) (outcome, erro
 	}
 	o.Time = commitTimeOf(stored)
 	if o.failedCheck < 0 {
-		o.Writes = writeResultsOf(stored, request.txn.Writes)
+		o.Writes = writeResultsOf(stored, request.txn.Writes, slots)
 	}
 	return o, nil
 }
@@ -129,15 +144,24 @@ func decodeOutcome(plain []byte, request *idempotentRequest) (o outcome, ok bool
 
 // writeResultsOf returns the results of the writes that were committed with a record. The record
 // cannot contain them, because versions are assigned only at the commit. They follow from its own
-// version, however: it is the last write of the transaction, whose writes get consecutive versions.
-func writeResultsOf(stored KeyState, writes []TxnWrite) []KeyState {
+// version, however: it is the last write of the transaction, whose writes in one partition get
+// consecutive versions. Those of other partitions are in the slots.
+func writeResultsOf(stored KeyState, writes []TxnWrite, slots []byte) []KeyState {
 	// In a cluster, the revision of a tombstone is its version with this bit set. A standalone node
 	// has no such revisions, so an IfRevision condition with one fails there. That is allowed,
 	// because for an absent key the condition may fail without a change.
 	const tombstone = 1 << 63
 	states := make([]wire.KeyState, len(writes))
-	for i, w := range writes {
-		version := stored.Version - uint64(len(writes)-i)
+	local := stored.Version
+	for i, w := range slices.Backward(writes) {
+		var version uint64
+		if len(slots) > 0 {
+			version = binary.LittleEndian.Uint64(slots[wire.VersionSlotBytes*i:]) &^ tombstone
+		}
+		if version == 0 {
+			local--
+			version = local
+		}
 		switch {
 		case w.Delete:
 			states[i].Revision = tombstone | version

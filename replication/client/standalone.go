@@ -1,11 +1,13 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
 
 	"kvd/replication/internal/sender"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -22,11 +24,11 @@ var errConverted = errors.New(
 // checkFor returns an error if the cluster or standalone node that r describes cannot execute op.
 func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	switch {
-	case !r.IsStandalone && op.Kind == wire.KindTransact:
-		if err := op.Txn.CheckTag(); err != nil && op.Changes() {
-			return err
+	case !r.IsStandalone && spansPartitions(op) && !c.IsLocal:
+		if !ring.HasNewFeatures(r.Level) {
+			return op.Txn.CheckPartition()
 		}
-		return op.Check()
+		return cmp.Or(op.Check(), op.Txn.CheckMessageSize())
 	case !r.IsStandalone:
 		return op.Check()
 	case op.Kind == wire.KindRead, op.Kind == wire.KindWrite, op.Kind == wire.KindBatch,
@@ -42,6 +44,8 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	c.forgetStandalone()
 	return ErrNoCluster
 }
+
+func spansPartitions(op *wire.Op) bool { return op.Txn != nil && op.Txn.Home != nil }
 
 // forgetStandalone discards the placeholder ring of a standalone node, so that the next request
 // checks whether the node has been converted to a cluster.

@@ -9,6 +9,7 @@ import (
 
 	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/attempt"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -134,6 +135,11 @@ func (v *invocations) transact(ctx context.Context, req []byte) []byte {
 		return v.calls.call(ctx, req)
 	}
 
+	// The ticket, and the inquiries of the senders, concern the partition of the invocations.
+	if ring.PartitionOf(op.Key) != ring.PartitionOf(results.key) {
+		op.Txn.Home, op.Key = results.key, results.key
+		req = op.Encode()
+	}
 	if a, ok := results.commitAttempt(op.Key); ok {
 		_, response, _ := attempt.Unwrap(v.calls.call(ctx, a.AppendTo(slices.Clip(req))))
 		if len(response) > 0 {

@@ -41,6 +41,8 @@ type Counts struct {
 	Settled         uint64 // keys that were read from one replica, on whose stamp a majority agreed
 	Unsettled       uint64 // keys of quorum reads that needed their replication mode instead
 	SnapshotRetries uint64 // rounds that snapshots repeated, because a key had changed
+	TxnRetries      uint64 // further tries of transactions across partitions
+	TxnSettles      uint64 // times that a partition has asked for the outcome of an intent
 }
 
 // AddCounts adds the counters of n to sum.
@@ -84,4 +86,6 @@ func AddCounts(sum, n *Counts) {
 	sum.Settled += n.Settled
 	sum.Unsettled += n.Unsettled
 	sum.SnapshotRetries += n.SnapshotRetries
+	sum.TxnRetries += n.TxnRetries
+	sum.TxnSettles += n.TxnSettles
 }

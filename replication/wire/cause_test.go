@@ -144,7 +144,7 @@ func TestCauseOfCurrentErrors(t *testing.T) {
 
 func TestQuotedKeyIsNotAPassedExpiry(t *testing.T) {
 	txn := Txn{Reads: [][]byte{[]byte("b/which is past"), []byte("b/other")}}
-	err := txn.CheckTag()
+	err := txn.CheckPartition()
 	if err == nil || !strings.Contains(err.Error(), whichIsPast) {
 		t.Fatalf("the error is %v", err)
 	}

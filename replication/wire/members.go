@@ -114,7 +114,7 @@ func (o *Op) Changes() bool {
 	case KindInvoke:
 		return !o.OnlyPlan
 	case KindTransact:
-		return o.Txn != nil && len(o.Txn.Writes) > 0
+		return o.Txn != nil && (len(o.Txn.Writes) > 0 || o.Txn.Step.Locks())
 	case KindMembers, KindUsers:
 		return len(o.Change) > 0 && !o.OnlyPlan
 	}

@@ -55,6 +55,9 @@ const (
 
 	// Status 31 wraps the response to a request with Op.Attempt, and status 32 refuses a write
 	// because of Op.Ceiling.
+
+	StatusLocked  Status = 33 // text
+	StatusAborted Status = 34 // text
 )
 
 var (
@@ -128,6 +131,8 @@ var textStatuses = []struct {
 	{StatusNoNumber, ErrNoNumber},
 	{StatusOverflow, ErrOverflow},
 	{StatusFuture, ErrFuture},
+	{StatusLocked, ErrLocked},
+	{StatusAborted, ErrAborted},
 }
 
 // AppendError appends the response that reports err for a request that has written nothing.

@@ -7,12 +7,11 @@ import (
 	"slices"
 
 	"kvd/lsm/kv"
-	"kvd/replication/ring"
 )
 
 // Txn is the transaction of a KindTransact request. If all checks are met, its writes are applied
-// atomically. Its keys must be in linearizable buckets and, if it writes to a cluster, in one
-// partition. A transaction without writes is a read, so it may be repeated after any failure.
+// atomically. Its keys must be in linearizable buckets. A transaction without writes is a read, so
+// it may be repeated after any failure.
 type Txn struct {
 	Checks []Check
 	Reads  [][]byte
@@ -22,6 +21,19 @@ type Txn struct {
 	// 500 ms in total. Between distant replicas, a hold lasts four round trips. A hold only reduces
 	// conflicts, and guarantees nothing.
 	Hold bool
+
+	// The other fields concern transactions across the partitions of a cluster.
+
+	// Home, unless it is nil, is any key of the partition that gets the request, and coordinates
+	// the others. Otherwise that is the partition of the first key.
+	Home []byte
+	// AnyCheck lets a CheckError name any check that was not met, and omit the reads.
+	AnyCheck bool
+	// RecordsVersions means that the value of the last write, which is in the home, ends with a
+	// slot for each other write. The coordinator stores there, as a u64, the revisions that the
+	// other partitions have assigned.
+	RecordsVersions bool
+	Step            *Step
 }
 
 // Check is a condition on one key. If, Have and At are as in a [Change].
@@ -80,12 +92,11 @@ func (e *CheckError) Error() string {
 func (e *CheckError) Unwrap() error { return ErrCondition }
 
 const (
-	// MaxTxnKeys limits the checks, the reads and the writes of a transaction in a cluster, each
-	// separately. MaxStandaloneTxnKeys takes its place on a standalone node, and bounds the
-	// decoders.
+	// MaxTxnKeys limits the checks, the reads and the writes of a transaction in one partition,
+	// each separately. MaxStandaloneTxnKeys takes its place on a standalone node.
 	MaxTxnKeys           = 1 << 14
 	MaxStandaloneTxnKeys = 1 << 16
-	// MaxTxnBytes limits [Txn.Size] in a cluster, where the writes must fit in one commit record.
+	// MaxTxnBytes limits [Txn.Size] in one partition, whose commit record must hold the writes.
 	MaxTxnBytes = 3 << 20
 	// MaxInvokeBytes limits the payload of a KindInvoke request.
 	MaxInvokeBytes = MaxTxnBytes + 1<<20
@@ -97,8 +108,10 @@ const (
 
 // These errors refuse a transaction. Nothing was written. They also match ErrBadRequest.
 var (
-	// ErrCrossTag means that the keys do not have the same hash tag.
-	ErrCrossTag error = txnError("all keys of a transaction must have the same {hash tag}")
+	// ErrCrossTag means that the keys do not have the same hash tag, which a cluster requires until
+	// its feature level has risen.
+	ErrCrossTag error = txnError("until all nodes have been upgraded, all keys of a transaction " +
+		"must have the same {hash tag}")
 	// ErrTxnTooLarge means that the transaction or its result exceeds a limit.
 	ErrTxnTooLarge error = txnError("the transaction is too large")
 	// ErrTxnUnsupported means that the cluster is below the feature level of transactions, and
@@ -116,7 +129,11 @@ func (e txnError) Unwrap() error { return ErrBadRequest }
 // NewTransact returns the request that executes t.
 func NewTransact(t *Txn) *Op { return &Op{Kind: KindTransact, Key: t.firstKey(), Txn: t} }
 
+// firstKey returns the key by which the request is routed.
 func (t *Txn) firstKey() []byte {
+	if t.Home != nil {
+		return t.Home
+	}
 	for key := range t.Keys() {
 		return key
 	}
@@ -165,53 +182,6 @@ func (t *Txn) Ends() bool {
 	return slices.ContainsFunc(t.Writes, func(w TxnWrite) bool { return w.Ends() })
 }
 
-// CheckTag returns ErrCrossTag unless all keys have the same hash tag. A [ring.Companion] key,
-// which is an internal key that is placed in the partition of another one, counts as having the tag
-// of every key in its partition. Nodes require only one partition; clients apply this stricter rule
-// so that a transaction never works by a coincidence of hashes.
-func (t *Txn) CheckTag() error {
-	var first []byte
-	for key := range t.Keys() {
-		switch {
-		case ring.IsCompanion(key):
-			// Only its partition matters, which is checked below.
-		case first == nil:
-			first = key
-		case !bytes.Equal(ring.Tag(key), ring.Tag(first)):
-			return crossTag(first, key)
-		}
-	}
-	return t.CheckPartition()
-}
-
-// CheckPartition returns ErrCrossTag unless all keys are in one partition.
-func (t *Txn) CheckPartition() error {
-	first := t.firstKey()
-	part := ring.PartitionOf(first)
-	for key := range t.Keys() {
-		if ring.PartitionOf(key) != part {
-			return crossTag(first, key)
-		}
-	}
-	return nil
-}
-
-// SpansPartitions reports whether CheckPartition would fail.
-func (t *Txn) SpansPartitions() bool {
-	part := ring.PartitionOf(t.firstKey())
-	for key := range t.Keys() {
-		if ring.PartitionOf(key) != part {
-			return true
-		}
-	}
-	return false
-}
-
-func crossTag(a, b []byte) error {
-	return fmt.Errorf("%w, but %s and %s do not; use keys such as %s/{x}a and %[4]s/{x}b",
-		ErrCrossTag, quote(a), quote(b), ring.Atomic)
-}
-
 // CheckReadSize returns ErrTxnTooLarge if values of the given total size do not fit in a response.
 // A node must call it before it writes anything.
 func (t *Txn) CheckReadSize(size int64) error {
@@ -225,12 +195,14 @@ func (t *Txn) CheckReadSize(size int64) error {
 // messageSpace returns how many bytes of keys and values fit in the request or in its response. It
 // leaves 64 bytes for the fields that occur once; txncodec.go has the encoding.
 func (t *Txn) messageSpace() int64 {
-	return MaxMessageBytes - 64 - maxEntryOverhead*int64(len(t.Checks)+len(t.Reads)+len(t.Writes))
+	return MaxMessageBytes - 64 - maxEntryOverhead*int64(t.count()) - int64(len(t.Home))
 }
+
+func (t *Txn) count() int { return len(t.Checks) + len(t.Reads) + len(t.Writes) }
 
 // check enforces the rules that apply both in a cluster and on a standalone node.
 func (t *Txn) check(maxKey, maxValue, maxKeys int, maxSize int64) error {
-	if t == nil || len(t.Checks)+len(t.Reads)+len(t.Writes) == 0 {
+	if t == nil || t.count() == 0 {
 		return txnError("the transaction is empty; add a check, a read or a write")
 	}
 	if max(len(t.Checks), len(t.Reads), len(t.Writes)) > maxKeys {
@@ -254,7 +226,10 @@ func (t *Txn) check(maxKey, maxValue, maxKeys int, maxSize int64) error {
 		return err
 	}
 
-	maxSize = min(maxSize, t.messageSpace())
+	return t.checkSize(maxSize)
+}
+
+func (t *Txn) checkSize(maxSize int64) error {
 	if size := t.Size(); size > maxSize {
 		return fmt.Errorf("%w: it has %d bytes of keys and values, and the limit is %d",
 			ErrTxnTooLarge, size, maxSize)

@@ -9,7 +9,6 @@ import (
 	"testing"
 
 	"kvd/lsm/kv"
-	"kvd/replication/ring"
 )
 
 var (
@@ -63,7 +62,7 @@ func TestTxnLimits(t *testing.T) {
 		cluster, standalone error
 	}{
 		"empty":          {&Txn{}, ErrBadRequest, ErrBadRequest},
-		"two partitions": {&Txn{Reads: [][]byte{txnA}, Writes: []TxnWrite{{Key: txnB}}}, ErrCrossTag, nil},
+		"two partitions": {&Txn{Reads: [][]byte{txnA}, Writes: []TxnWrite{{Key: txnB}}}, nil, nil},
 		"only reads":     {&Txn{Reads: [][]byte{txnA, txnB}}, nil, nil},
 		"most keys":      {reads(MaxTxnKeys), nil, nil},
 		"many keys":      {reads(MaxTxnKeys + 1), ErrTxnTooLarge, nil},
@@ -96,23 +95,34 @@ func TestLargestTxnResultFitsInAMessage(t *testing.T) {
 	}
 }
 
-func TestOnlyCompanionsMayHaveAnotherTag(t *testing.T) {
-	n := 0
-	for ring.PartitionOf(fmt.Append(nil, n)) != ring.PartitionOf(txnA) {
-		n++
+func TestLimitsOfTransactionAcrossPartitions(t *testing.T) {
+	writes := func(format string, n, size int) (all []TxnWrite) {
+		value := make([]byte, size)
+		for i := range n {
+			all = append(all, TxnWrite{Key: fmt.Appendf(nil, format, i), Value: value})
+		}
+		return all
 	}
-	neighbor, page := fmt.Append(nil, n), ring.Companion(nil, txnA, txnA)
-	for _, c := range []struct {
-		keys [][]byte
+	other := TxnWrite{Key: txnB}
+	for name, c := range map[string]struct {
+		txn  Txn
 		want error
 	}{
-		{[][]byte{txnA, []byte("{a}x")}, nil},
-		{[][]byte{page, txnA, page}, nil},
-		{[][]byte{page, txnA, neighbor}, ErrCrossTag},
-		{[][]byte{txnB, page}, ErrCrossTag},
+		"many keys":               {Txn{Writes: writes("%d", 2*MaxTxnKeys, 0)}, nil},
+		"many keys with one tag":  {Txn{Writes: append(writes("{a}%d", MaxTxnKeys+1, 0), other)}, ErrTxnTooLarge},
+		"many bytes":              {Txn{Writes: writes("%d", 15, 1<<20)}, nil},
+		"too many bytes":          {Txn{Writes: writes("%d", 16, 1<<20)}, ErrTxnTooLarge},
+		"many bytes with one tag": {Txn{Writes: append(writes("{a}%d", 3, 1<<20), other)}, ErrTxnTooLarge},
+		"slots":                   {Txn{Home: []byte("1"), RecordsVersions: true, Writes: writes("%d", 2, 8)}, nil},
+		"too few slots": {Txn{Home: []byte("1"), RecordsVersions: true, Writes: writes("%d", 2, 7)},
+			ErrBadRequest},
+		"slots outside the home": {Txn{RecordsVersions: true, Writes: writes("%d", 2, 8)}, ErrBadRequest},
+		"prepare of two":         {Txn{Step: &Step{Kind: Prepare}, Reads: [][]byte{txnA, txnB}}, ErrCrossTag},
+		"commit":                 {Txn{Step: &Step{Kind: Commit}, Home: txnA}, nil},
+		"commit with a key":      {Txn{Step: &Step{Kind: Commit}, Home: txnA, Reads: [][]byte{txnA}}, ErrBadRequest},
 	} {
-		if err := (&Txn{Reads: c.keys}).CheckTag(); !errors.Is(err, c.want) {
-			t.Errorf("%q: %v", c.keys, err)
+		if err := NewTransact(&c.txn).Check(); !errors.Is(err, c.want) {
+			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
@@ -121,6 +131,8 @@ func TestOnlyCompanionsMayHaveAnotherTag(t *testing.T) {
 func FuzzDecodeTxn(f *testing.F) {
 	f.Add(NewTransact(sampleTxn).Encode())
 	f.Add(NewTransact(&Txn{}).Encode())
+	f.Add(NewTransact(&Txn{Home: txnA, AnyCheck: true, RecordsVersions: true, Step: &Step{Kind: Settle}}).Encode())
+	f.Add(NewTransact(&Txn{Reads: [][]byte{txnA}, Step: &Step{Prepare, 1, 2, 3, 4, true}}).Encode())
 	f.Add((&Op{Kind: KindInvoke, Key: txnA, Value: txnB}).Encode())
 	f.Add(AppendTxnResult(nil, &sampleResult)[1:])
 	f.Add(AppendOpWriteError(nil, &CheckError{TxnResult: sampleResult}))

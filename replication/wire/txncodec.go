@@ -11,7 +11,8 @@ import (
 // A KindTransact request has this encoding after the ring epoch (Op.Epoch). A field is a uvarint
 // length followed by that many bytes.
 //
-//	flags u8 | n uvarint | n checks | n uvarint | n key fields | n uvarint | n writes
+//	flags u8 | if txnHome: key field | if txnStep: step
+//	| n uvarint | n checks | n uvarint | n key fields | n uvarint | n writes
 //	check: if u8 | key field | IfValue: value field; IfVersion, IfRevision: uvarint
 //	write: flags u8, as in a KindWrite | key field | unless a delete: value field | expiry uvarint
 //
@@ -29,7 +30,13 @@ import (
 
 // The bits of the flags byte of a KindTransact and of a KindInvoke request.
 const (
-	txnHold        = 1 << 0 // Txn.Hold
+	txnHold            = 1 << 0 // Txn.Hold
+	txnHome            = 1 << 1 // Txn.Home
+	txnAnyCheck        = 1 << 2 // Txn.AnyCheck
+	txnRecordsVersions = 1 << 3 // Txn.RecordsVersions
+	txnStep            = 1 << 4 // Txn.Step
+	txnFlags           = 1<<5 - 1
+
 	invokeOnlyRead = 1 << 0 // Op.OnlyPlan
 	invokeRemoval  = 1 << 1 // Op.IsRemoval
 )
@@ -42,7 +49,15 @@ func flagIf(isSet bool, flag byte) byte {
 }
 
 func (t *Txn) appendTo(dst []byte) []byte {
-	dst = append(dst, flagIf(t.Hold, txnHold))
+	dst = append(dst, flagIf(t.Hold, txnHold)|flagIf(t.Home != nil, txnHome)|
+		flagIf(t.AnyCheck, txnAnyCheck)|flagIf(t.RecordsVersions, txnRecordsVersions)|
+		flagIf(t.Step != nil, txnStep))
+	if t.Home != nil {
+		dst = fields.AppendField(dst, t.Home)
+	}
+	if t.Step != nil {
+		dst = t.Step.appendTo(dst)
+	}
 	dst = binary.AppendUvarint(dst, uint64(len(t.Checks)))
 	for i := range t.Checks {
 		c := &t.Checks[i]
@@ -97,11 +112,12 @@ func (d *Decoder) flag(bit byte) bool {
 func txnList[T any](d *Decoder) []T {
 	n := d.Uvarint()
 	switch {
-	case n > MaxStandaloneTxnKeys:
+	case n > MaxSpanningTxnKeys:
 		d.Fail(fmt.Sprintf("too many keys: the limit is %d checks, reads and writes each",
-			MaxStandaloneTxnKeys))
+			MaxSpanningTxnKeys))
 		return nil
-	case n > uint64(len(d.Rest)):
+	// So many keys cannot all be short, which bounds the memory by the size of the message.
+	case n > uint64(len(d.Rest)), n > MaxStandaloneTxnKeys && n > uint64(len(d.Rest)/4):
 		d.Fail("truncated")
 		return nil
 	case n == 0:
@@ -111,7 +127,20 @@ func txnList[T any](d *Decoder) []T {
 }
 
 func (d *Decoder) txn() *Txn {
-	t := &Txn{Hold: d.flag(txnHold)}
+	flags := d.Byte()
+	if flags&^txnFlags != 0 {
+		d.Fail(unknownFlags)
+	}
+	t := &Txn{Hold: flags&txnHold != 0, AnyCheck: flags&txnAnyCheck != 0,
+		RecordsVersions: flags&txnRecordsVersions != 0}
+	if flags&txnHome != 0 {
+		if t.Home = d.Field(); len(t.Home) == 0 || len(t.Home) > MaxObjectKeyBytes {
+			d.Fail("invalid home")
+		}
+	}
+	if flags&txnStep != 0 {
+		t.Step = d.step()
+	}
 	t.Checks = txnList[Check](d)
 	for i := range t.Checks {
 		t.Checks[i] = d.txnCheck()
@@ -196,12 +225,16 @@ func DecodeTxnResult(body []byte) (TxnResult, error) {
 }
 
 func (d *Decoder) txnResult() TxnResult {
-	node := d.Fixed32()
+	return TxnResult{Node: d.Fixed32(), Now: d.time(), Reads: d.keyStates(), Writes: d.keyStates()}
+}
+
+// time reads a time in Unix milliseconds.
+func (d *Decoder) time() int64 {
 	now := d.Uvarint()
 	if now > MaxExpires {
 		d.Fail("time out of range")
 	}
-	return TxnResult{Node: node, Now: int64(now), Reads: d.keyStates(), Writes: d.keyStates()}
+	return int64(now)
 }
 
 func (d *Decoder) keyStates() []KeyState {

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"kvd/replication/internal/invariants"
+	"kvd/replication/wire"
 )
 
 // This file evaluates the transactions that are ready, collects them in a batch, and proposes the
@@ -21,6 +22,12 @@ func (c *committer) evaluateWaiting(l *Leader, mayWrite bool) (hasWriters bool) 
 			return true
 		}
 
+		if r.Txn.obstacle != nil {
+			c.leaveQueues(r)
+			c.awaitIntent(l, r)
+			return true
+		}
+
 		isWriter := !r.IsRead
 		hasWriters = hasWriters || isWriter
 		if isWriter && !mayWrite {
@@ -31,7 +38,12 @@ func (c *committer) evaluateWaiting(l *Leader, mayWrite bool) (hasWriters bool) 
 		}
 
 		if isWriter {
-			batchBytes += int(r.Txn.Size()) + len(r.Txn.Writes)*entryOverhead
+			size := int(r.Txn.Size()) + len(r.Txn.locks)*entryOverhead
+			if r.Txn.obstacle = c.intentInTheWay(batchBytes + size); r.Txn.obstacle != nil {
+				c.isDirty = true
+				return false
+			}
+			batchBytes += size
 			if len(c.batch) > 0 && batchBytes > maxBatchBytes {
 				mayWrite = false
 				return false
@@ -53,6 +65,14 @@ func (c *committer) evaluate(l *Leader, r *Request) {
 	if hasFailed := l.failIfOtherRound(r); hasFailed {
 		return
 	}
+	t := r.Txn
+	if t.is(wire.Decide) && !c.decisions.isOpen(t.Step.ID) {
+		l.fail(r, ErrOtherRound)
+		return
+	}
+	if r.IsFence {
+		r.FencedCommit = c.version
+	}
 
 	// A read-only transaction sees the committed state. One that writes is ordered after those in
 	// the batch, and sees their writes too.
@@ -70,7 +90,6 @@ func (c *committer) evaluate(l *Leader, r *Request) {
 	isRefused := l.refuseIfFull(r)
 	doesWrite := wantsToWrite && !isRefused
 
-	t := r.Txn
 	if !doesWrite {
 		isWritten := func(k *keyLock) bool { return k.isWritten }
 		sawUncommitted := !r.IsRead && slices.ContainsFunc(t.locks, isWritten)
@@ -80,12 +99,18 @@ func (c *committer) evaluate(l *Leader, r *Request) {
 		}
 	}
 
-	if doesWrite {
+	switch {
+	case doesWrite && t.is(wire.Prepare):
+		c.prepare(l, t)
+	case doesWrite:
 		for i := range t.Writes {
 			k := c.locks[string(t.Writes[i].Key)]
 			k.next = t.write(i, l.nextAt())
 			k.isWritten = true
 			l.sequence++
+		}
+		if t.is(wire.Decide) {
+			c.decisions.propose(t.Step.ID)
 		}
 	}
 
@@ -132,21 +157,24 @@ func (c *committer) wouldUnblockRequest() bool {
 // propose proposes the next commit record. It attaches a note for each new version, from which a
 // sender can learn the outcome of its write after this leader has failed; see package attempt.
 func (c *committer) propose(l *Leader) {
-	var value, notes []byte
+	var notes []byte
+	value := encodeHead(c.storedIntents(), c.decisions.marks())
+	c.proposals++
 	c.proposedEntries = emptied(c.proposedEntries)
 	c.isRecordDue = false
+	c.isOutdated = false
 
 	for _, k := range c.chosenEntries {
 		if !k.isApplied && !k.isWritten {
 			value = appendCommitEntry(value, k.name, &k.rec)
-			c.proposedEntries = append(c.proposedEntries, k)
+			c.addProposedEntry(k)
 		}
 	}
 
 	for _, k := range c.held {
 		if k.isWritten {
 			value = appendCommitEntry(value, k.name, &k.next)
-			c.proposedEntries = append(c.proposedEntries, k)
+			c.addProposedEntry(k)
 			notes = l.appendVersionNote(notes, k.next.Version, l.stateOf(&k.rec), nil)
 		}
 	}
@@ -163,5 +191,13 @@ func (c *committer) propose(l *Leader) {
 	c.record.mayUseReserve = value != nil && !anyAddsData(c.batch)
 	if invariants.Enabled {
 		c.assertRecord(l)
+	}
+}
+
+// addProposedEntry notes that the outstanding commit record has a write of k.
+func (c *committer) addProposedEntry(k *keyLock) {
+	if k.proposedIn != c.proposals {
+		k.proposedIn = c.proposals
+		c.proposedEntries = append(c.proposedEntries, k)
 	}
 }

@@ -71,9 +71,15 @@ func (c *committer) committed(l *Leader) {
 		}
 	}
 
+	for _, in := range c.intents {
+		in.isChosen = true
+	}
+	l.Committed = c.decisions.chosen(l.Committed)
+
 	l.Done = append(l.Done, c.batch...)
 	c.version = c.record.next.Version
 	c.isRecordChosen = true
+	c.lastChosen = c.proposals
 	c.batch = emptied(c.batch)
 	c.held = emptied(c.held)
 	l.removals.committed(l)
@@ -93,6 +99,12 @@ func (c *committer) failRecord(l *Leader) {
 	}
 	c.batch = nil
 	l.removals.commitFailed(why)
+	c.decisions.failed()
+	for _, in := range slices.Clone(c.intents) {
+		if !in.isChosen { // its Prepare has failed, so it cannot commit
+			c.release(in)
+		}
+	}
 
 	for _, k := range c.held {
 		k.isWritten = false
@@ -118,7 +130,7 @@ func (c *committer) recovered(l *Leader) {
 			"a new leader gets the commit record chosen again before it serves")
 	}
 	c.record.rec = Record{} // it may be large, and would stay in memory for the rest of the round
-	entries, err := DecodeCommit(rec.Value)
+	content, err := DecodeCommit(rec.Value)
 	if err != nil {
 		c.failRecovery(l, err)
 		return
@@ -137,27 +149,37 @@ func (c *committer) recovered(l *Leader) {
 	}
 
 	// It is unknown which entries the previous leader has applied, so all are applied again.
-	for _, e := range entries {
-		k := c.lockOf(e.Key)
+	for _, e := range content.Entries {
+		k := c.recoverLock(l, e.Key)
 		k.rec = e.Record
 		k.isKnown = true
 		k.hasEntry = true
 		c.chosenEntries = append(c.chosenEntries, k)
 		c.unappliedBytes += k.entryBytes()
-
-		// The key is not free, so the requests that wait for it move to the queue of its lock.
-		if active := l.keys[k.name]; active != nil {
-			k.queue = active.queue
-			active.queue = nil
-			l.releaseIfIdle(active)
-		}
 		c.startApply(l, k)
-		c.touch(k)
 	}
+	for i := range content.Intents {
+		c.recoverIntent(l, &content.Intents[i])
+	}
+	c.decisions.recover(content.Marks)
+	l.Committed = append(l.Committed, content.Marks...)
 
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		l.startKey(l.keys[name], c.now)
 	}
+}
+
+// recoverLock returns the lock of a key that the recovered commit record names. The key is not
+// free, so the requests that wait for it move to the queue of the lock.
+func (c *committer) recoverLock(l *Leader, key []byte) *keyLock {
+	k := c.lockOf(key)
+	if active := l.keys[k.name]; active != nil {
+		k.queue = active.queue
+		active.queue = nil
+		l.releaseIfIdle(active)
+	}
+	c.touch(k)
+	return k
 }
 
 // failRecovery fails all requests, because none can be served without the commit record.

@@ -5,6 +5,7 @@ import (
 
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // committer executes the transactions on several keys for a [Leader]. Paxos chooses the record of
@@ -29,6 +30,10 @@ import (
 //
 // A new leader first recovers the commit record: it learns the record, proposes it again, and
 // continues with stage 4 for its entries.
+//
+// A transaction across partitions uses the same stages. Its share of this partition becomes an
+// intent in stage 2, and continues with stage 4 once it is known to have committed (intent.go). In
+// its home, it is an ordinary transaction that also leaves a mark (decision.go).
 //
 // Other files define the parts: a keyLock holds the state of one key (keylock.go), an exchange is
 // one Learn or Accept with its responses (exchange.go), and a window is a semaphore that limits the
@@ -61,6 +66,14 @@ type committer struct {
 	chosenEntries  []*keyLock // locks with hasEntry: the keys in the last chosen commit record
 	unappliedBytes int        // size of those entries that are not applied
 
+	proposals, lastChosen int // the numbers of the last proposed and the last chosen commit record
+
+	intents   []*intent // whose outcome is unknown here, in order of arrival
+	finishing []*intent // committed, and not completely applied
+	decisions decisionTable
+	// isOutdated means that the last proposed record has an intent or a mark that has ended.
+	isOutdated bool
+
 	fetches, applies window // limit the outstanding messages of stages 1 and 4
 }
 
@@ -80,6 +93,9 @@ const (
 // even without requests. The caller uses it when a replica stores a commit record with writes that
 // no leader seems to complete. Like a request, it needs a round.
 func (l *Leader) CompleteCommit(now int64) {
+	for _, in := range l.commits.intents {
+		in.isWanted = true
+	}
 	l.commits.requestRecord()
 	l.commits.advance(l, now)
 	l.removals.advance(l, now)
@@ -96,20 +112,25 @@ func (c *committer) requestRecord() {
 }
 
 // isClearable reports whether another commit record would release keys: those that a failed record
-// has left held, or those of the chosen record once all its entries are applied. It is meaningful
-// only while no commit record is outstanding.
+// has left held, or those of the chosen record once all its entries are applied. So it would if the
+// record is outdated. It is meaningful only while no commit record is outstanding.
 func (c *committer) isClearable() bool {
-	return len(c.held) > 0 || (len(c.chosenEntries) > 0 && c.unappliedBytes == 0)
+	hasEnded := len(c.chosenEntries) > 0 || c.isOutdated
+	return len(c.held) > 0 || c.decisions.hasDoubts || (hasEnded && c.unappliedBytes == 0)
 }
 
+// isBusy reports whether there is work. A mark alone is none, so that a participant that is down
+// does not prevent evictions.
 func (c *committer) isBusy() bool {
-	return len(c.locks)+len(c.arrivals) > 0 || c.isRecordDue || c.record.isOutstanding()
+	return len(c.locks)+len(c.arrivals)+len(c.waiting) > 0 || c.isRecordDue || c.isOutdated ||
+		c.decisions.hasDoubts || c.record.isOutstanding()
 }
 
 // add queues a transaction on several keys, or a single-key request whose key has a lock. It
 // returns false for any other request, which the caller passes to the key's own register.
 func (c *committer) add(name []byte, r *Request) (isQueued bool) {
-	r.spansKeys = r.Txn != nil && (r.Txn.UsesCommitRecord || SpansKeys(r.Txn.Txn))
+	r.spansKeys = r.Txn != nil &&
+		(r.Txn.UsesCommitRecord || r.Txn.Step != nil || SpansKeys(r.Txn.Txn))
 	if r.spansKeys {
 		c.arrivals = append(c.arrivals, r)
 		c.isDirty = true
@@ -146,6 +167,12 @@ func (c *committer) beginRound(l *Leader) {
 // requests return to the queues of their keys, and transactions to c.arrivals, unless their writes
 // have been proposed. hadRound is false if there was no round to end.
 func (c *committer) endRound(l *Leader, hadRound bool) {
+	for _, in := range c.intents {
+		c.wake(in)
+	}
+	for _, in := range c.finishing {
+		c.arrivals = append(c.arrivals, in.finishers...)
+	}
 	for _, k := range c.sortedLocks() {
 		for _, r := range k.queue {
 			if !r.spansKeys {
@@ -186,10 +213,15 @@ func (c *committer) advance(l *Leader, now int64) {
 // step admits the new transactions, evaluates those that are ready, and proposes a commit record if
 // one is needed.
 func (c *committer) step(l *Leader) {
-	for _, r := range c.arrivals {
-		c.admit(r)
+	for i := 0; i < len(c.arrivals); i++ { // the end of an intent appends those that have waited
+		if r := c.arrivals[i]; r.Txn.Step == nil || r.Txn.Step.Locks() {
+			c.admit(r)
+		} else {
+			c.serveOutcome(l, r)
+		}
 	}
 	c.arrivals = emptied(c.arrivals)
+	c.completeFinished(l)
 	c.advanceLocks(l)
 
 	// Only one batch is in flight at a time, and its record must repeat all unapplied entries.
@@ -242,6 +274,7 @@ func (c *committer) resend(l *Leader) {
 	}
 
 	c.ticks++
+	c.watchIntents(l)
 	result := c.record.resend(l)
 	c.finishRecord(l, result)
 
@@ -270,13 +303,16 @@ func (c *committer) resend(l *Leader) {
 
 // drop is the committer's part of [Leader.Drop].
 func (c *committer) drop(l *Leader, isDropped func(key string) bool, why error) {
+	for _, in := range c.intents {
+		c.wake(in) // those that remain wait again
+	}
 	c.failTxns(l, why, func(r *Request) bool {
 		for key := range r.Txn.Keys() {
 			if isDropped(string(key)) {
 				return true
 			}
 		}
-		return false
+		return r.Txn.is(wire.Settle) && isDropped(string(r.Txn.Home))
 	})
 
 	for _, k := range c.sortedLocks() {

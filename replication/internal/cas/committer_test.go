@@ -134,8 +134,8 @@ func TestCommitRecordsAreBounded(t *testing.T) {
 		txns = append(txns, writesOf(value, fmt.Sprint("a", i), fmt.Sprint("b", i)))
 	}
 	s.execute(t, txns...)
-	if entries, err := DecodeCommit(s.records[string(CommitKey(0))].Value); len(entries) != 2 || err != nil {
-		t.Errorf("the last commit record has %d entries, %v", len(entries), err)
+	if c, err := DecodeCommit(s.records[string(CommitKey(0))].Value); len(c.Entries) != 2 || err != nil {
+		t.Errorf("the last commit record has %d entries, %v", len(c.Entries), err)
 	}
 }
 
@@ -209,19 +209,30 @@ func FuzzDecodeCommit(f *testing.F) {
 	seed := appendCommitEntry(nil, "a", &Record{Version: 1 << 24, Value: []byte("v"), Expires: 5})
 	f.Add(appendCommitEntry(seed, "b", &Record{Version: 1<<24 + 1, Deleted: true}))
 	f.Add([]byte("\x02\x010\x01\x010\x010\x0100\x01\x0100\x01")) // with floors
+	staged := []CommitEntry{{[]byte("c"), Record{Version: 1<<24 + 2, Value: []byte("w")}}}
+	f.Add(appendCommitEntry(encodeHead([]*Intent{{ID: 1, Age: 2, Home: 3, Writes: staged, Reads: [][]byte{{'d'}}}},
+		[]*Mark{{ID: 4, Parts: []ring.Partition{5, 1023}}}), "a", &Record{Version: 1 << 24}))
 	f.Fuzz(func(t *testing.T, value []byte) {
-		entries, err := DecodeCommit(value)
-		if err != nil || len(entries) == 0 {
+		c, err := DecodeCommit(value)
+		if err != nil || len(c.Entries)+len(c.Intents)+len(c.Marks) == 0 {
 			return
 		}
-		var encoded []byte
-		for _, e := range entries {
+		var intents []*Intent
+		var marks []*Mark
+		for i := range c.Intents {
+			intents = append(intents, &c.Intents[i])
+		}
+		for i := range c.Marks {
+			marks = append(marks, &c.Marks[i])
+		}
+		encoded := encodeHead(intents, marks)
+		for _, e := range c.Entries {
 			encoded = appendCommitEntry(encoded, string(e.Key), &e.Record)
 		}
 		_, writes, _ := floor.Cut(value) // the floors that may precede them are not entries
-		if again, err := DecodeCommit(encoded); err != nil || !reflect.DeepEqual(again, entries) ||
+		if again, err := DecodeCommit(encoded); err != nil || !reflect.DeepEqual(again, c) ||
 			!bytes.Equal(encoded, writes) {
-			t.Errorf("%x decodes to %+v, which encodes to %x", value, entries, encoded)
+			t.Errorf("%x decodes to %+v, which encodes to %x", value, c, encoded)
 		}
 	})
 }

@@ -154,6 +154,8 @@ func (k *keyLock) checkInvariants(l *Leader) {
 		invariants.Assert(k.isKnown && l.keys[k.name] == nil,
 			"only a commit record changes a key on which a commit record depends")
 	}
+	invariants.Assert(k.intent == nil || l.keys[k.name] == nil,
+		"a key that an intent has locked is neither learned nor changed")
 	invariants.Assert(k.isHeld || !k.isWritten, "a key that a transaction writes is held")
 	if k.hasEntry && k.isApplied {
 		invariants.Assert(k.apply.state == known && k.apply.next.Version == k.rec.Version,
@@ -218,7 +220,8 @@ func (c *confirmBatch) assertAwaits(r *Request, lastID uint64) {
 func (r *Request) hasResult() bool {
 	switch r.Err.(type) {
 	case nil, *wire.ConditionError, *wire.CheckError:
-		return r.Removal == nil
+		endsIntent := r.Txn != nil && (r.Txn.is(wire.Commit) || r.Txn.is(wire.Abort))
+		return r.Removal == nil && !endsIntent
 	}
 	return false
 }

@@ -46,6 +46,10 @@ type keyLock struct {
 	isApplied bool     // that entry has been chosen in the key's own register
 	apply     exchange // writes that entry to the key's own register
 
+	proposedIn int     // the last commit record that has had an entry; see committer.proposals
+	intent     *intent // a transaction across partitions has locked the key
+	isStaged   bool    // that intent writes it
+
 	reported reportedValue // see Leader.ReserveForTxn
 
 	isTouched            bool       // the lock is in committer.touched
@@ -65,7 +69,7 @@ var errValuesTooLarge = fmt.Errorf("%w: the current values of its keys exceed %d
 func (k *keyLock) entryBytes() int { return len(k.name) + len(k.rec.Value) + entryOverhead }
 
 // isFree reports whether the key's own register may be changed directly.
-func (k *keyLock) isFree() bool { return !k.isHeld && !k.hasEntry }
+func (k *keyLock) isFree() bool { return !k.isHeld && !k.hasEntry && k.intent == nil }
 
 // latest returns the state of the key after the transactions that have been evaluated.
 func (k *keyLock) latest() *Record {
@@ -120,6 +124,7 @@ func (c *committer) admit(r *Request) {
 	t := r.Txn
 	t.locks = nil
 	t.blocker = 0
+	t.obstacle = nil
 	t.fetchedBytes = 0
 	t.reportedBytes = 0
 
@@ -189,6 +194,9 @@ func (c *committer) advanceLock(l *Leader, k *keyLock) {
 	}
 
 	isCurrent := k.isKnown && !k.rec.hasExpired(c.now)
+	if k.intent != nil {
+		c.divertToIntent(k)
+	}
 	c.serveReads(l, k, isCurrent)
 	if !k.isFree() {
 		return
@@ -330,7 +338,7 @@ func (c *committer) finishApply(l *Leader, k *keyLock, result exchangeResult) {
 		// maxCarriedBytes. The next one may omit this entry. That matters at once if a request
 		// waits for the key, or if that limit has kept the record from being proposed.
 		isBackUnderLimit := wasOverLimit && c.unappliedBytes <= maxCarriedBytes
-		if len(k.queue) > 0 || isBackUnderLimit {
+		if len(k.queue)+len(c.finishing) > 0 || isBackUnderLimit {
 			c.isDirty = true
 		}
 

@@ -90,6 +90,12 @@ type Leader struct {
 	IsLeading bool       // a quorum has promised Round
 	Sends     []Send     // messages for the caller to send
 	Done      []*Request // completed requests for the caller to respond to
+	// Committed has the transactions whose home is this partition, and that have committed. The
+	// caller must get their intents applied, and then call [Leader.Forget].
+	Committed []Mark
+	// Doubts has the intents that have waited too long. The caller must send a Settle to the home
+	// of each, and then call [Leader.Settled].
+	Doubts []Doubt
 
 	gen          uint64                // highest purge generation that an acceptor has reported
 	highestRound uint64                // highest round that this node has seen
@@ -416,10 +422,12 @@ func (l *Leader) Resend() {
 
 func isCancelled(r *Request) bool { return r.IsCanceled }
 
-// Drained empties Sends and Done and keeps their memory, which the caller must no longer use.
+// Drained empties the lists for the caller, which must no longer use their memory.
 func (l *Leader) Drained() {
 	l.Sends = emptied(l.Sends)
 	l.Done = emptied(l.Done)
+	l.Committed = emptied(l.Committed)
+	l.Doubts = emptied(l.Doubts)
 }
 
 // Unsent removes and returns the queued requests, which are not part of an outstanding proposal, so
@@ -462,7 +470,8 @@ func (l *Leader) IsBusy() bool {
 // HasWork reports whether a key has pending work.
 func (l *Leader) HasWork(key []byte) bool {
 	lock := l.commits.locks[string(key)]
-	return l.keys[string(key)] != nil || (lock != nil && len(lock.queue) > 0)
+	return l.keys[string(key)] != nil ||
+		(lock != nil && (len(lock.queue) > 0 || lock.intent != nil))
 }
 
 // Learner returns a request that waits for the record of a key to be learned, or nil. The records

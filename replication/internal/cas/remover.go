@@ -66,10 +66,19 @@ var errUnsettled = fmt.Errorf("%w: earlier writes of the partition have not been
 
 // add queues a removal, or a request that must wait for one, and reports whether it has done so.
 func (m *remover) add(l *Leader, name []byte, r *Request) bool {
+	var step *wire.Step
+	if r.Txn != nil {
+		step = r.Txn.Step
+	}
+
 	switch {
 	case r.Removal != nil:
 		m.queue = append(m.queue, r)
 		l.commits.isDirty = true // restarts the recovery of the commit record if that has failed
+	case m.phase == draining && step != nil && !step.Locks():
+		return false // the removal waits for the intents, which these steps end
+	case m.phase == draining && step != nil && !step.MayWait:
+		l.fail(r, wire.ErrLocked) // one of those intents may in turn wait for its locks
 	case m.phase == draining || m.phase == raising:
 		m.blocked = append(m.blocked, blockedRequest{name, r})
 	default:

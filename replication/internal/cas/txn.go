@@ -20,6 +20,13 @@ type Txn struct {
 	// package attempt.
 	UsesCommitRecord bool
 
+	// OtherReadBytes is the size of the values that a Decide has read in other partitions.
+	OtherReadBytes int64
+	// LacksIntent is a result of a Commit: the partition knows nothing of the transaction any more.
+	LacksIntent bool
+
+	obstacle *intent // must end before the transaction can be evaluated
+
 	locks   []*keyLock // the distinct keys, from admission until the transaction is done
 	blocker int        // index of the lock that was last found not to be ready
 
@@ -27,6 +34,8 @@ type Txn struct {
 	// reportedBytes is the size of those that any acceptor has reported; see Leader.ReserveForTxn.
 	reportedBytes int
 }
+
+func (t *Txn) is(kind wire.StepKind) bool { return t.Step != nil && t.Step.Kind == kind }
 
 // SpansKeys reports whether a transaction has more than one key. Only such a transaction needs the
 // commit record, and only if it writes.
@@ -57,16 +66,16 @@ const maxReadBytes = 4 << 20
 var errReadsTooLarge = fmt.Errorf("%w: the values that it reads exceed %d bytes; read fewer keys",
 	wire.ErrTxnTooLarge, maxReadBytes)
 
-// CheckReadSize returns an error if a transaction may not return these states.
-func CheckReadSize(reads []wire.KeyState) error {
-	size := int64(0)
+// CheckReadSize adds the size of the values in reads to size. It returns an error if a transaction
+// may not return so much.
+func CheckReadSize(reads []wire.KeyState, size int64) (sum int64, _ error) {
 	for i := range reads {
 		size += int64(len(reads[i].Value))
 	}
 	if size > maxReadBytes {
-		return errReadsTooLarge
+		return size, errReadsTooLarge
 	}
-	return nil
+	return size, nil
 }
 
 // Meets evaluates a check, which has the same meaning as the condition of a single-key write.
@@ -90,7 +99,7 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 		rec := recordOf(key)
 		t.Result.Reads = append(t.Result.Reads, rec.State(r.Generation, r.ShowsExpiry))
 	}
-	if r.Err = CheckReadSize(t.Result.Reads); r.Err != nil {
+	if _, r.Err = CheckReadSize(t.Result.Reads, t.OtherReadBytes); r.Err != nil {
 		return false
 	}
 

@@ -83,6 +83,8 @@ func (s *Shard) check(op *wire.Op, deadline time.Duration) error {
 		return context.DeadlineExceeded // it has waited for the shard, or at the gate
 	case s.isMisrouted(op):
 		return &wire.EpochError{Have: op.Epoch, Want: s.Env.Place.Epoch}
+	case hasHome(op): // op.Key only names a partition
+		return nil
 	case op.Kind != wire.KindExplain && len(op.Key) > 0 &&
 		s.Env.Config.Policy(op.Key) == version.Closed:
 		return replica.ErrBucketClosed // it is being changed to or from linearizable
@@ -102,8 +104,7 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.Env.Reject(from, err)
 		return
 	}
-	if op.Txn != nil && !op.Changes() && op.Txn.SpansPartitions() {
-		s.serveSnapshot(from, op, deadline)
+	if op.Txn != nil && s.divertTxn(from, op, raw, deadline) {
 		return
 	}
 
@@ -155,6 +156,9 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 // modeFor returns the mode that serves a request with keys, or an error if that mode does not
 // support the request.
 func (s *Shard) modeFor(op *wire.Op) (env.Mode, error) {
+	if hasHome(op) {
+		return s.Linear, nil // which checks the keys
+	}
 	index := s.modeIndex(op.Key)
 	if op.Ceiling != 0 && s.router.modes[index] != s.lastMode() {
 		// A ceiling is an upper bound on the timestamp of a write, which lets a repetition of the

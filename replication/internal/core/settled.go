@@ -3,7 +3,6 @@ package core
 import (
 	"time"
 
-	"kvd/replication/internal/linear"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/settled"
 	"kvd/replication/ring"
@@ -67,17 +66,4 @@ func (s *Shard) serveRead(from env.Origin, r *clientRequest, deadline time.Durat
 	default:
 		s.settled.Read(from, &r.op, r.raw, deadline)
 	}
-}
-
-// serveSnapshot serves a transaction that only reads, and spans partitions.
-func (s *Shard) serveSnapshot(from env.Origin, op *wire.Op, deadline time.Duration) {
-	err := linear.CheckKeys(s.Env, op)
-	if err == nil && !ring.HasNewFeatures(s.Env.Level()) {
-		err = op.Txn.CheckPartition()
-	}
-	if err != nil {
-		s.Env.Reject(from, err)
-		return
-	}
-	s.settled.Transact(from, op.Txn, deadline)
 }

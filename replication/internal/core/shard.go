@@ -45,6 +45,7 @@ func (c *Core) newShard(number uint8, counts *stats.Counts, random *rand.Rand) *
 func (s *Shard) addModes(g env.Guards) {
 	// A node cannot send MsgCompleteCommit to itself, so the modes also get its handler.
 	g.CompleteCommit = func(_ ring.NodeID, m *env.Message) { s.Linear.CompleteCommit(m.Part) }
+	g.Serve = s.serveInOwnShard
 	s.router.add(env.Routes{
 		Messages: env.MessageHandlers{env.MsgForward: s.forwardedHere,
 			env.MsgForwarded: s.Env.ForwardResponse, env.MsgPing: s.Env.PingMessage,

@@ -29,6 +29,8 @@
 //	inquiry.go      finding out the outcome of an attempt
 //	recovery.go     restoring an acceptor that cannot vote
 //	hints.go        hinted handoff for acceptors that have missed a write
+//	coordinator.go  running a transaction across partitions; see package twophase
+//	steps.go        finishing such transactions, and settling their intents
 //	commitwatch.go  completing the transactions of a failed leader
 //	invariants.go   the assertions of these operations
 package linear

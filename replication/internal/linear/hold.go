@@ -122,7 +122,13 @@ func (t *holdTable) txnDone(e *env.Env, txn *wire.Txn, hasWritten bool) {
 const maxForwardedWait = min(maxCarryOver, env.SilentAfter) * 4 / 5
 
 // awaitsReadHolds reports whether a write must wait for a snapshot, and if so wakes it later.
+//
+// A Prepare does not wait, because the snapshot may in turn wait for the other intents of its
+// transaction. The coordinator has waited before it began.
 func (r *casOp) awaitsReadHolds(e *env.Env) bool {
+	if r.op.Txn != nil && r.op.Txn.Step != nil {
+		return false
+	}
 	limit := (r.deadline - r.began) / 2
 	if r.from.Node != "" {
 		limit = min(limit, maxForwardedWait)

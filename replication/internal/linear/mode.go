@@ -14,6 +14,8 @@ import (
 type Mode struct {
 	env  *env.Env
 	gate env.Gate // delays a write until all members support its features
+	// serve passes a request of this node to the shard of its partition.
+	serve func(from env.Origin, raw []byte, deadline time.Duration)
 
 	leaderOps    leaderOpTable                  // this node's own leader state
 	knownLeaders map[ring.Partition]ring.NodeID // last reported leader of each partition
@@ -58,7 +60,7 @@ func newMode(e *env.Env, g env.Guards) env.Mode {
 	if e.Shard == env.Control {
 		e.Replica.SetDisk(e.Config.Disk)
 	}
-	return &Mode{env: e, gate: g.Gate, captures: newRecorder(e),
+	return &Mode{env: e, gate: g.Gate, serve: g.Serve, captures: newRecorder(e),
 		missed:       missedAccepts{awaited: make(map[acceptID]time.Duration)},
 		knownLeaders: make(map[ring.Partition]ring.NodeID),
 		acceptors:    acceptorRecovery{ops: make(map[ring.Partition]*acceptorRecoveryOp)}}

@@ -65,10 +65,11 @@ func (r *casOp) done(e *env.Env) {
 	}
 
 	if q.Txn != nil && q.Err != cas.ErrOtherRound {
-		r.mode.leaderOpOf(r.part).holds.txnDone(e, r.op.Txn, q.Err == nil && !q.IsRead)
+		r.mode.leaderOpOf(r.part).holds.txnDone(e, q.Txn.Txn, q.Err == nil && !q.IsRead)
 	}
 
 	switch {
+	case r.coordinator.intercept(e, q):
 	case q.IsFence:
 		r.fenced(e, q)
 	case q.Err == cas.ErrRoundEnded: // the write was proposed, but its outcome is unknown
@@ -89,7 +90,7 @@ func (r *casOp) done(e *env.Env) {
 // appendResponse appends the response to a request that the local leader has evaluated.
 func (r *casOp) appendResponse(e *env.Env, response []byte, q *cas.Request) []byte {
 	if q.Txn != nil {
-		return appendTxnResponse(e, response, q)
+		return r.appendTxnResponse(e, response, q)
 	}
 
 	q.Outcome.Node = e.Self.Number()
@@ -126,5 +127,6 @@ func (r *casOp) respond(e *env.Env, response []byte) {
 	}
 	e.End(r.id)
 	r.endForward(e)
+	r.coordinator.endTry()
 	e.Respond(r.from, response)
 }

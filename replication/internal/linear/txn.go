@@ -2,7 +2,6 @@ package linear
 
 import (
 	"kvd/replication/internal/cas"
-	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/version"
@@ -36,40 +35,59 @@ func CheckKeys(e *env.Env, op *wire.Op) error {
 	return nil
 }
 
-// newTxn prepares a transaction for the local leader.
-//
-// A transaction on one key normally bypasses the commit record. Its attempt can demand that record
-// (UsesCommitRecord), so that an inquiry finds the outcome there; see attempt.Attempt.
-//
-// Ends and EndsAt refer to the expiry of values: Ends reports whether a write has a TTL or an
-// expiry time, and EndsAt computes that time. The leader's clock determines it, so such a
-// transaction fails while this node's clock cannot be trusted.
-func newTxn(e *env.Env, t *wire.Txn, a *attempt.Attempt) (txn *cas.Txn, err error) {
-	txn = &cas.Txn{Txn: t, UsesCommitRecord: a.UsesCommitRecord}
+// setExpiries computes the expiry times of the writes of a transaction. The leader's clock
+// determines them, so a transaction with one fails while this node's clock cannot be trusted.
+func setExpiries(e *env.Env, t *cas.Txn) (err error) {
 	if !t.Ends() {
-		return txn, nil
+		return nil
 	}
-	txn.Expiries = make([]uint64, len(t.Writes))
+	now := e.Clocks.ExpiryTime()
+	if t.Step != nil {
+		now = t.Step.Now
+	}
+	t.Expiries = make([]uint64, len(t.Writes))
 	for i := range t.Writes {
-		txn.Expiries[i], err = t.Writes[i].EndsAt(e.Clocks.ExpiryTime())
-		if err != nil {
-			return nil, err
+		if t.Expiries[i], err = t.Writes[i].EndsAt(now); err != nil {
+			return err
 		}
 	}
-	return txn, e.Clocks.Fault()
+	return e.Clocks.Fault()
+}
+
+// usesCommitRecord reports whether the outcome of a request is noted on the chain of the commit
+// record, and never on that of a key.
+func (r *casOp) usesCommitRecord() bool {
+	t := r.op.Txn
+	return t != nil &&
+		(r.attempt.UsesCommitRecord || r.coordinator != nil || t.Step != nil || cas.SpansKeys(t))
+}
+
+// txnResult returns the result of a transaction that the local leader has evaluated.
+func (r *casOp) txnResult(q *cas.Request) *wire.TxnResult {
+	if r.coordinator != nil {
+		return r.coordinator.try.Result(&q.Txn.Result)
+	}
+	return &q.Txn.Result
 }
 
 // appendTxnResponse encodes the outcome of a transaction that the local leader has completed. The
 // result and a failed check both name this node as the leader.
-func appendTxnResponse(e *env.Env, dst []byte, q *cas.Request) []byte {
-	if failed, ok := q.Err.(*wire.CheckError); ok {
+func (r *casOp) appendTxnResponse(e *env.Env, dst []byte, q *cas.Request) []byte {
+	err := q.Err
+	if failed, ok := err.(*wire.CheckError); ok {
+		if r.coordinator != nil {
+			failed = r.coordinator.try.CheckError(failed)
+		}
 		failed.Node = e.Self.Number()
+		err = failed
 	}
-	if q.Err != nil {
-		// The argument true encodes the error as that of a write: a timeout or an unrecognized
-		// error is reported as an unknown outcome.
-		return wire.AppendOpWriteError(dst, q.Err)
+	if err == nil && isLostCommit(e, r.part, q.Txn) {
+		err = wire.ErrLossNotAccepted
 	}
-	q.Txn.Result.Node = e.Self.Number()
-	return wire.AppendTxnResult(dst, &q.Txn.Result)
+	if err != nil {
+		return wire.AppendOpWriteError(dst, err)
+	}
+	result := r.txnResult(q)
+	result.Node = e.Self.Number()
+	return wire.AppendTxnResult(dst, result)
 }

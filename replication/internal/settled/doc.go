@@ -17,8 +17,8 @@
 //  2. The record is durable on each of those replicas. Otherwise a power failure could take back
 //     what a client has seen.
 //  3. It is a vote on each of them, and not a copy from repair. It has then been chosen.
-//  4. Their commit records are equal, and have no entry for the leaf and no proposed floor. The
-//     writes of all committed transactions have then reached the key's own record.
+//  4. Their commit records are equal, and have no proposed floor, and no entry or intent that
+//     writes to the leaf. All committed transactions have then reached the key's own record.
 //  5. A leader whose proposal has failed begins a new round before it uses that key again. In the
 //     same round, the proposal could still be chosen and read here, and the leader would then
 //     overwrite it with a record that is not based on it. See activeKey.fetch in package cas.

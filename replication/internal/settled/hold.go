@@ -10,14 +10,14 @@ import (
 	"kvd/replication/ring"
 )
 
-// hold is an env.ReadHold on all owners of some keys, any of which may be their leader. A MsgHold
-// has no response. If it is lost, the snapshot needs another round, which sends it again.
+// hold is an env.ReadHold on all members, any of which may coordinate a transaction that writes the
+// keys. A MsgHold has no response. If it is lost, the snapshot needs another round, which sends it
+// again.
 //
 //	body: milliseconds uvarint | ( difference from the previous leaf uvarint )*
 type hold struct {
 	id       uint64 // 0 before it is placed
 	leaves   []uint32
-	nodes    []ring.NodeID
 	length   time.Duration // when it was last placed
 	renewals int
 }
@@ -33,23 +33,13 @@ const (
 	usualRounds = 4
 )
 
-func newHold(e *env.Env, id uint64, keys [][]byte) hold {
+func newHold(id uint64, keys [][]byte) hold {
 	h := hold{id: id, leaves: make([]uint32, len(keys))}
 	for i, key := range keys {
 		h.leaves[i] = env.HeldLeaf(key)
 	}
 	slices.Sort(h.leaves)
 	h.leaves = slices.Compact(h.leaves)
-	for i, leaf := range h.leaves {
-		if i > 0 && leaf/ring.Leaves == h.leaves[i-1]/ring.Leaves {
-			continue
-		}
-		for _, id := range e.Place.Writers(ring.Partition(leaf / ring.Leaves)) {
-			if !slices.Contains(h.nodes, id) {
-				h.nodes = append(h.nodes, id)
-			}
-		}
-	}
 	return h
 }
 
@@ -67,8 +57,8 @@ func (h *hold) end(e *env.Env) { h.send(e, env.ReadHold{ID: h.id}) }
 
 func (h *hold) send(e *env.Env, placed env.ReadHold) {
 	m := env.Message{Kind: env.MsgHold, ID: h.id, Body: appendHold(nil, &placed)}
-	for _, id := range h.nodes {
-		if id == e.Self {
+	for i := range e.Place.Members {
+		if id := e.Place.Members[i].ID; id == e.Self {
 			e.PlaceReadHold(&placed)
 		} else if e.Reachable(id) {
 			e.Send(id, env.ClassRequest, &m)

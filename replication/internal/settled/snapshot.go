@@ -73,7 +73,7 @@ func (op *vectorOp) repeat(e *env.Env) {
 			return
 		}
 		if op.hold.id == 0 {
-			op.hold = newHold(e, op.id^uint64(e.Self.Number())<<32, op.Keys)
+			op.hold = newHold(op.id^uint64(e.Self.Number())<<32, op.Keys)
 		}
 		op.hold.place(e, max(e.Now.Since-op.roundBegan, op.HoldTime))
 	}
@@ -93,7 +93,7 @@ func (op *vectorOp) txnResponse(e *env.Env) []byte {
 	for _, v := range op.Values[len(checks):] {
 		result.Reads = append(result.Reads, v.KeyState)
 	}
-	if err := cas.CheckReadSize(result.Reads); err != nil {
+	if _, err := cas.CheckReadSize(result.Reads, 0); err != nil {
 		return wire.AppendOpError(nil, err)
 	}
 

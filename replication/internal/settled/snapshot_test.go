@@ -325,12 +325,8 @@ func TestReadOnlyTransactionEvaluatesItsChecksAcrossPartitions(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 
-	for want, txn := range map[error]wire.Txn{
-		wire.ErrNotLinearizable: {Reads: [][]byte{keys[0], []byte("quorum")}},
-		wire.ErrCrossTag:        {Reads: keys[:1], Writes: []wire.TxnWrite{{Key: keys[1]}}},
-	} {
-		if _, err := s.CallRaw(s.Nodes[0], wire.NewTransact(&txn)); !errors.Is(err, want) {
-			t.Errorf("got %v, want %v", err, want)
-		}
+	txn = wire.Txn{Reads: [][]byte{keys[0], []byte("quorum")}}
+	if _, err := s.CallRaw(s.Nodes[0], wire.NewTransact(&txn)); !errors.Is(err, wire.ErrNotLinearizable) {
+		t.Errorf("with a key of another bucket: %v", err)
 	}
 }

@@ -116,7 +116,7 @@ func (op *vectorOp) begin(e *env.Env) {
 		return
 	}
 	if op.Hold != 0 {
-		op.hold = newHold(e, op.Hold, op.Keys)
+		op.hold = newHold(op.Hold, op.Keys)
 	}
 	if op.EndsHold {
 		op.end(e, []byte{byte(wire.StatusOK)})

@@ -476,7 +476,8 @@ func (b *bank) finish() {
 			// The commit record of a partition holds the writes of a transaction until they have
 			// reached their keys, so it must be empty in an idle cluster; see package cas.
 			rec, _ := cas.RecordOf(s.ByID[id].Disk.Live.Object(part, cas.CommitKey(part)))
-			if writes, err := cas.DecodeCommit(rec.Value); len(writes) > 0 || err != nil {
+			content, err := cas.DecodeCommit(rec.Value)
+			if writes := content.Writes(); len(writes) > 0 || err != nil {
 				s.Failf("T3: %s still has a commit record with writes", id)
 			}
 		}

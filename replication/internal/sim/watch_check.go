@@ -47,9 +47,9 @@ func (w *Watcher) objectIn(pairs simdisk.Pairs, key string) version.Object {
 		return o
 	}
 	commit, _ := cas.RecordOf(pairs.Object(part, cas.CommitKey(part)))
-	writes, _ := cas.DecodeCommit(commit.Value)
+	content, _ := cas.DecodeCommit(commit.Value)
 	have, _ := cas.RecordOf(o)
-	for _, x := range writes {
+	for _, x := range content.Entries {
 		if string(x.Key) == key && x.At > have.At {
 			return x.Object()
 		}

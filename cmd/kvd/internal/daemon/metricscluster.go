@@ -72,6 +72,10 @@ func (e emitter) clusterCounters(c stats.Counts) {
 			"of each replica instead.", c.Unsettled},
 		{"kvd_snapshot_retries_total", "Times that a read of several keys was repeated because " +
 			"one had changed.", c.SnapshotRetries},
+		{"kvd_transaction_retries_total", "Times that a transaction across partitions was tried " +
+			"again, mostly because another had locked a key.", c.TxnRetries},
+		{"kvd_transaction_settles_total", "Times that a partition asked for the outcome of a " +
+			"transaction that kept its keys locked.", c.TxnSettles},
 		{"kvd_reads_siblings_total", "Reads that returned siblings (several concurrent values).",
 			c.Siblings},
 		{"kvd_read_repairs_total", "Read repairs sent to stale replicas.", c.RepairsSent},

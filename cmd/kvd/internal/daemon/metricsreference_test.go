@@ -48,7 +48,7 @@ var metricSections = []struct{ title, intro, pattern string }{
 	{"Cluster membership and rebalancing", clusterOnly,
 		`gossip_|duplicate_|refusing_|placement_|partitions|incarnation|topology_|clock_|moving_|stuck_|pulled_`},
 	{"Cluster reads and writes", clusterOnly,
-		`reads_|requests_|snapshot_retries|sloppy_|slow_|objects_|store_|live_keys|tombstones`},
+		`reads_|requests_|snapshot_retries|transaction_|sloppy_|slow_|objects_|store_|live_keys|tombstones`},
 	{"Hinted handoff and repair", clusterOnly, `hints_|read_repairs_|antientropy_|catchup_`},
 	{"Connections between nodes", clusterOnly, `peers?_`},
 	{"Mirrors", "A [mirror](../mirrors.md) reports these metrics, at the address of its ~--metrics~ flag.", `mirror_`},

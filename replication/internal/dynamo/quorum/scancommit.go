@@ -29,6 +29,10 @@ import (
 // To save a round trip, the record and the pages are requested together. The pages are read again
 // unless this node had seen the same record before it requested them.
 //
+// An intent in the record may belong to a transaction that has been acknowledged in another
+// partition; see package twophase. The scan waits until the intents of the first record that it
+// reads have ended. Later ones were prepared after it began.
+//
 // The commit record also has the partition's floors. A floor makes all older records of a set of
 // keys count as deleted, as a flush requires; see package floor. Their field Changes counts how
 // often one has been raised.
@@ -38,7 +42,10 @@ type scanCommit struct {
 	isWanted bool       // the replicas are asked for it together with their pages
 	known    cas.At     // position of the record that this node had seen before the scan
 	latest   cas.Record // the latest record among the responses
-	waits    int        // calls of awaitFloor
+	waits    int        // calls of awaitLeader
+	intents  []uint64   // the IDs of those that the scan waits for
+	// hasIntents is set once intents has been taken from the first record.
+	hasIntents bool
 }
 
 // linearizableRange reports whether some keys in [lower, upper) are in a linearizable bucket, and
@@ -118,24 +125,55 @@ func (c *scanCommit) hasProposedFloor() bool {
 	return floors.Changes > 0 && !floors.IsChosen
 }
 
+// hasAwaitedIntent reports whether the latest record has an intent that writes to the range of op,
+// and that may have committed before the scan began.
+func (c *scanCommit) hasAwaitedIntent(op *wire.Op) bool {
+	content, _ := cas.DecodeCommit(c.latest.Value) // scanCommit.page reports an error
+	inRange := func(w cas.CommitEntry) bool { return isInRange(op, w.Key) }
+	var awaited []uint64
+	for _, in := range content.Intents {
+		isEarly := !c.hasIntents || slices.Contains(c.intents, in.ID)
+		if isEarly && slices.ContainsFunc(in.Writes, inRange) {
+			awaited = append(awaited, in.ID)
+		}
+	}
+	if !c.hasIntents {
+		c.intents, c.hasIntents = awaited, true
+	}
+	return len(awaited) > 0
+}
+
+func isInRange(op *wire.Op, key []byte) bool {
+	return string(key) >= string(op.Lower) && (len(op.Upper) == 0 || string(key) < string(op.Upper))
+}
+
+// isUndecided reports whether only the leader can tell what the latest record means for the scan.
+func (c *scanCommit) isUndecided(op *wire.Op) bool {
+	return c.hasAwaitedIntent(op) || c.hasProposedFloor()
+}
+
 // isMajority reports whether the scan needs a majority of the owners. Only such a scan waits for
-// the leader to decide a floor. Any other must succeed even if there is no leader.
+// the leader; see isUndecided. Any other must succeed even if there is no leader.
 func (s *scanOp) isMajority(e *env.Env) bool {
 	return !s.op.Sloppy && s.need > len(e.Place.Owners(s.op.Part))/2
 }
 
-// firstFloorPause doubles with each further wait of a scan.
-const firstFloorPause = 5 * time.Millisecond
+// firstLeaderPause doubles with each further wait of a scan, up to maxPauseDoublings times.
+const (
+	firstLeaderPause  = 5 * time.Millisecond
+	maxPauseDoublings = 6
+)
 
-// awaitFloor asks the leader to decide a proposed floor, and repeats the scan after a pause. The
+// awaitLeader asks the leader for a new commit record, and repeats the scan after a pause. The
 // request goes to all owners, and only the leader acts on it.
-func (s *scanOp) awaitFloor(e *env.Env) {
+func (s *scanOp) awaitLeader(e *env.Env) {
 	e.End(s.id)
 	s.id = e.NewID()
 	s.pages = nil
 	s.commit.isWanted = true
 	e.Begin(s.id, s)
-	e.WakeAt(s.id, min(e.Now.Since+firstFloorPause<<s.commit.waits, s.deadline))
+	pause := firstLeaderPause << min(s.commit.waits, maxPauseDoublings)
+	e.WakeAt(s.id, min(e.Now.Since+pause, s.deadline))
 	s.commit.waits++
 	for _, id := range e.Place.Writers(s.op.Part) {
 		m := env.Message{Kind: env.MsgCompleteCommit, Part: s.op.Part}
@@ -172,11 +210,9 @@ func (s *scanOp) takeFloors(e *env.Env) (floor.Set, error) {
 
 // page returns the writes of the commit record in the range of op, as if a replica had sent them.
 func (c *scanCommit) page(op *wire.Op) (p page, _ error) {
-	lower, upper := op.Lower, op.Upper
-	writes, err := cas.DecodeCommit(c.latest.Value)
-	writes = slices.DeleteFunc(writes, func(w cas.CommitEntry) bool {
-		return string(w.Key) < string(lower) || (len(upper) > 0 && string(w.Key) >= string(upper))
-	})
+	content, err := cas.DecodeCommit(c.latest.Value)
+	writes := slices.DeleteFunc(content.Entries,
+		func(w cas.CommitEntry) bool { return !isInRange(op, w.Key) })
 	slices.SortFunc(writes, func(a, b cas.CommitEntry) int {
 		return compareInScan(op, a.Key, b.Key)
 	})

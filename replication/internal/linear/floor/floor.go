@@ -116,7 +116,7 @@ func (s *Set) LastRemoved(key []byte) (at uint64) {
 func (s *Set) Generation() uint64 { return s.Changes << 24 }
 
 // The value of a commit record is a set followed by the writes. An empty set takes no bytes. The
-// writes begin with a lower format number, so the first byte tells whether a set is present.
+// writes begin with another format number, so the first byte tells whether a set is present.
 // Numbers are uvarints.
 //
 //	format u8 = 2 | chosen u8 | changes | n | n floors

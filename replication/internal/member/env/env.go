@@ -164,6 +164,13 @@ func (e *Env) Do(w *replica.Work) {
 // Respond responds to a client request or to a forwarded request.
 func (e *Env) Respond(o Origin, response []byte) {
 	response = e.fitResponse(o, response)
+	if w := o.Waiter; w != nil && w.isStep {
+		e.shared.steps.Add(-1)
+		if w.Done != nil {
+			e.Post(w.Shard, func() { w.Done(response) })
+		}
+		return
+	}
 	if o.Node == "" {
 		e.shared.pending.Add(-1)
 		if o.IsAdmin {
@@ -210,7 +217,9 @@ type Origin struct {
 // Waiter receives a response in a step of its shard.
 type Waiter struct {
 	Shard uint8
-	Done  func(response []byte)
+	Done  func(response []byte) // may be nil for a step
+
+	isStep bool // see Env.AdmitStep
 }
 
 // WakeDue wakes the operations whose timers have expired.

@@ -59,6 +59,8 @@ type Guards struct {
 	Backoff Backoff
 	// CompleteCommit handles a MsgCompleteCommit, which a node cannot send to itself.
 	CompleteCommit func(from ring.NodeID, m *Message)
+	// Serve passes a request that this node makes to the shard of its partition.
+	Serve func(from Origin, raw []byte, deadline time.Duration)
 }
 
 // CatchUp knows whether this node has all the data of a partition. See repair.CatchUp.

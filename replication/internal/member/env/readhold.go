@@ -10,9 +10,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// ReadHold defers the linearizable writes to some Merkle leaves that this node leads. A snapshot of
-// several partitions needs a moment in which none of its leaves changes; see package settled. A
-// hold only delays requests before they begin, so safety does not depend on it.
+// ReadHold defers the linearizable writes to some Merkle leaves that this node leads or
+// coordinates. A snapshot of several partitions needs a moment in which none of its leaves changes;
+// see package settled. A hold only delays requests before they begin, so safety does not depend on
+// it.
 type ReadHold struct {
 	ID     uint64
 	Leaves []uint32 // sorted; see HeldLeaf

@@ -83,6 +83,7 @@ type shared struct {
 	pending   atomic.Int64 // client requests in flight
 	forwarded atomic.Int64 // requests of peers in flight
 	admin     atomic.Int64 // the part of pending that has Origin.IsAdmin
+	steps     atomic.Int64 // in flight; see AdmitStep
 	longPolls atomic.Int64 // the part of pending that only waits for changes
 }
 
@@ -169,6 +170,13 @@ func (e *Env) Admit(o Origin) bool {
 	hasPlace := e.shared.pending.Add(1) <= int64(e.Config.MaxPending)
 	hasReserve := o.IsAdmin && e.shared.admin.Add(1) <= adminPending
 	return hasPlace || hasReserve
+}
+
+// AdmitStep returns the origin of a step of a transaction across partitions. One request can have a
+// thousand steps, so they do not count toward Config.MaxPending.
+func (e *Env) AdmitStep(isWrite bool, done func(response []byte)) Origin {
+	e.shared.steps.Add(1)
+	return Origin{IsWrite: isWrite, Waiter: &Waiter{Shard: e.Shard, Done: done, isStep: true}}
 }
 
 // Pending returns the number of client requests in flight in all shards.

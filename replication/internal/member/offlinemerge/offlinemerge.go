@@ -5,11 +5,13 @@
 //
 // A commit record lists the writes of a partition's committed transactions until they have reached
 // their keys; see package cas. It also holds the partition's floors, below which the Paxos records
-// with a key prefix count as deleted; see package floor.
+// with a key prefix count as deleted; see package floor. The writes of an intent count if the
+// commit record of its home has the mark of their transaction; see package twophase.
 package offlinemerge
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -214,7 +216,50 @@ func (m *merge) mergeKeys(part ring.Partition) error {
 }
 
 // loadCommitted reads the latest commit record of a partition, as a new leader would.
-func (m *merge) loadCommitted(part ring.Partition) (err error) {
+func (m *merge) loadCommitted(part ring.Partition) error {
+	value, err := m.commitValue(part)
+	if err != nil {
+		return err
+	}
+	m.floors, _, _ = floor.Cut(value) // DecodeCommit reports malformed floors
+	commit, err := cas.DecodeCommit(value)
+	if err != nil {
+		return err
+	}
+
+	m.committed = commit.Entries
+	for i := range commit.Intents {
+		isMarked, err := m.isMarked(&commit.Intents[i])
+		if err != nil {
+			return fmt.Errorf("partition %d: %w", commit.Intents[i].Home, err)
+		}
+		if isMarked {
+			m.committed = append(m.committed, commit.Intents[i].Writes...)
+		}
+	}
+
+	// An intent may write a key that has an entry too. The later version comes first, and remains.
+	slices.SortFunc(m.committed, func(a, b cas.CommitEntry) int {
+		return cmp.Or(bytes.Compare(a.Key, b.Key), cmp.Compare(b.Version, a.Version))
+	})
+	m.committed = slices.CompactFunc(m.committed,
+		func(a, b cas.CommitEntry) bool { return bytes.Equal(a.Key, b.Key) })
+	return nil
+}
+
+// isMarked reports whether the transaction of an intent has committed. If its mark has been
+// forgotten, its writes are under their own keys.
+func (m *merge) isMarked(in *cas.Intent) (bool, error) {
+	value, err := m.commitValue(in.Home)
+	if err != nil {
+		return false, err
+	}
+	home, err := cas.DecodeCommit(value)
+	return slices.ContainsFunc(home.Marks, func(m cas.Mark) bool { return m.ID == in.ID }), err
+}
+
+// commitValue returns the value of the latest commit record of a partition.
+func (m *merge) commitValue(part ring.Partition) ([]byte, error) {
 	var merged version.Object
 	for _, s := range m.sources {
 		encoded, err := s.Store.Get(nil, replica.DataKey(part, cas.CommitKey(part)))
@@ -222,15 +267,9 @@ func (m *merge) loadCommitted(part ring.Partition) (err error) {
 			err = s.mergeInto(&merged, part, encoded)
 		}
 		if err != nil && !errors.Is(err, lsm.ErrNotFound) {
-			return err
+			return nil, err
 		}
 	}
-
 	record, _ := cas.RecordOf(merged)
-	// Cut decodes the floors at the start of the value. DecodeCommit reports a malformed one.
-	m.floors, _, _ = floor.Cut(record.Value)
-	m.committed, err = cas.DecodeCommit(record.Value)
-	byKey := func(a, b cas.CommitEntry) int { return bytes.Compare(a.Key, b.Key) }
-	slices.SortFunc(m.committed, byKey)
-	return err
+	return record.Value, nil
 }

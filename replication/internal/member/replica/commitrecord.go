@@ -40,7 +40,7 @@ func (s *promiseState) noteCommit(r *cas.Record) {
 }
 
 // isCleared reports whether a commit record leaves nothing for a leader to complete: it has no
-// writes to apply, and no floors that are proposed but not yet known to be chosen.
+// writes, intents or marks, and no floors that are proposed but not yet known to be chosen.
 func isCleared(r *cas.Record) bool {
 	floors, writes, _ := floor.Cut(r.Value)
 	return r.Deleted || (floors.IsChosen && len(writes) == 0)
@@ -117,9 +117,9 @@ func (st *objectStore) checkCommit(key []byte, r *cas.Record) error {
 	if !cas.IsCommitKey(key) {
 		return nil
 	}
-	entries, err := cas.DecodeCommit(r.Value)
-	for i := range entries {
-		if !st.isPaxos(entries[i].Key) {
+	commit, err := cas.DecodeCommit(r.Value)
+	for _, w := range commit.Writes() {
+		if !st.isPaxos(w.Key) {
 			return ErrBucketClosed
 		}
 	}
@@ -133,8 +133,8 @@ func (st *objectStore) committedKeys(bucket string, part ring.Partition) (keys [
 		return nil, err
 	}
 	rec, _ := cas.RecordOf(o)
-	entries, err := cas.DecodeCommit(rec.Value)
-	for _, e := range entries {
+	commit, err := cas.DecodeCommit(rec.Value)
+	for _, e := range commit.Writes() {
 		if string(ring.BucketOf(e.Key)) == bucket {
 			keys = append(keys, e.Key)
 		}

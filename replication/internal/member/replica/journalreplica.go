@@ -89,8 +89,8 @@ func (st *objectStore) appendEntries(dst []feed.Entry, wallMillis int64, c *chan
 		return dst
 	}
 	rec, _ := cas.RecordOf(c.next)
-	writes, _ := cas.DecodeCommit(rec.Value) // checkCommit has decoded it
-	for _, w := range writes {
+	commit, _ := cas.DecodeCommit(rec.Value) // checkCommit has decoded it
+	for _, w := range commit.Writes() {
 		if st.journal.Covers(w.Key) {
 			dst = append(dst, feed.NewChange(wallMillis, w.Key, nil, nil))
 		}

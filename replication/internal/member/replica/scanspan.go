@@ -227,7 +227,8 @@ func (s *Span) readCommit(w *Work, root uint64) (cas.Record, error) {
 		return cas.Record{}, err
 	}
 	commit, _ := cas.RecordOf(w.Result.Object)
-	writes, err := cas.DecodeCommit(commit.Value)
+	content, err := cas.DecodeCommit(commit.Value)
+	writes := content.Writes()
 	if err != nil || slices.ContainsFunc(writes, s.contains) {
 		return commit, nil // the coordinator reports a malformed record
 	}

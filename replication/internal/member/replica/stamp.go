@@ -113,14 +113,14 @@ func (s *leafSet) add(key []byte) {
 // own records have.
 func leavesChangedBy(commit *cas.Record) (leaves leafSet) {
 	floors, _, _ := floor.Cut(commit.Value)
-	entries, err := cas.DecodeCommit(commit.Value)
+	content, err := cas.DecodeCommit(commit.Value)
 	if err != nil || (len(floors.Floors) > 0 && !floors.IsChosen) {
 		for i := range leaves {
 			leaves[i] = ^uint64(0)
 		}
 	}
-	for i := range entries {
-		leaves.add(entries[i].Key)
+	for _, w := range content.Writes() {
+		leaves.add(w.Key)
 	}
 	return leaves
 }
