@@ -68,10 +68,8 @@ func TestTransaction(t *testing.T) {
 		c.post(t, pathOfTxn, `{}`, 400, "empty")
 		c.expect(t, sample{method: "GET", target: "/v1/kv/atomic/{t}a"}, http.StatusNotFound)
 
-		if across := put + `{"key":"atomic/{u}b","value":"w"}]}`; o.Node != nil {
-			c.post(t, pathOfTxn, across, 200, `{"reads":[],`)
-		} else {
-			c.post(t, pathOfTxn, across, 400, "same {hash tag}")
+		c.post(t, pathOfTxn, put+`{"key":"atomic/{u}b","value":"w"}]}`, 200, `{"reads":[],`)
+		if o.Node == nil {
 			c.post(t, pathOfTxn, `{"reads":[`+strings.Repeat(`{`+a+`},`, wire.MaxTxnKeys)+`{`+a+`}]}`, 413, "too large")
 		}
 	})
