@@ -51,13 +51,16 @@
 //
 //   - A transaction is evaluated on chosen records that have not expired. Its keys stay locked, so
 //     they are unchanged when it commits.
-//   - Only another commit record changes a key that has an entry, so applying one again is safe.
+//   - Only a commit record changes a key that has an entry, so applying one again is safe.
 //   - A new leader proposes the commit record again, which completes a transaction that a minority
 //     has stored, or ensures that it never takes effect.
 //   - The first commit record is a tombstone, which acceptors report with their promises. A leader
 //     thus knows whether to recover one, and partitions without transactions do not pay for it.
 //
 // A transaction on one key is an ordinary change. One that writes nothing needs only a Confirm.
+//
+// A transaction across partitions adds intents and marks to the commit record; see intent.go,
+// decision.go and package twophase.
 //
 // The commit record also holds the floors with which eviction and flushing remove many keys at
 // once; see remover.go.
