@@ -74,7 +74,7 @@ func TestEngineUnderEveryWorkload(t *testing.T) {
 	db := openEngine(t, lsm.Options{MemtableBytes: 64 << 10, CacheBytes: 1 << 20})
 	ledger := bench.NewLedger(keys, 1)
 	for _, w := range bench.Workloads() {
-		if w.Share[bench.Ping] > 0 || w.Changes() {
+		if w.Share[bench.Ping] > 0 || w.Changes() || w.Transfers() {
 			continue
 		}
 		ops := uint64(3000)

@@ -9,6 +9,8 @@ import (
 
 // fake is a store in memory. Its hooks let a test intercept every operation.
 type fake struct {
+	fakeBank
+
 	mu    sync.Mutex
 	pairs map[string][]byte
 	order []string // sorted keys; nil = to be made

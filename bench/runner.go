@@ -34,6 +34,9 @@ func run(ctx context.Context, t Target, s Spec, sleep func(time.Duration)) (*Res
 	if _, ok := t.(Changer); load.Changes() && !ok {
 		return nil, fmt.Errorf("%s does not support conditional writes", s.Target)
 	}
+	if _, ok := t.(Bank); load.Transfers() && !ok {
+		return nil, fmt.Errorf("%s does not support transactions", s.Target)
+	}
 
 	r, err := newRunner(t, s, load, sleep)
 	if err != nil {
@@ -63,7 +66,8 @@ func run(ctx context.Context, t Target, s Spec, sleep func(time.Duration)) (*Res
 }
 
 func (w *Workload) writes() bool {
-	return w.Writer || w.Changes() || w.Share[Update]+w.Share[Insert]+w.Share[ReadModifyWrite] > 0
+	return w.Writer || w.Changes() || w.Transfers() ||
+		w.Share[Update]+w.Share[Insert]+w.Share[ReadModifyWrite] > 0
 }
 
 // runner is the state of one run, shared by its workers. A run has up to two phases: the warm-up,
@@ -156,6 +160,7 @@ func (r *runner) newWorker(i int, load *Workload, zipf Zipf) *worker {
 	}
 	w.pinger, _ = r.target.(Pinger)
 	w.changer, _ = r.target.(Changer)
+	w.bank, _ = r.target.(Bank)
 	w.visit = w.visitPair
 	return w
 }

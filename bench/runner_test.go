@@ -215,6 +215,9 @@ func TestEveryWorkloadVerifies(t *testing.T) {
 	const keys = 500
 	ledger := NewLedger(keys, 7)
 	f := loaded(t, keys, ledger)
+	if err := OpenAccounts(t.Context(), f, Spec{Keys: keys}); err != nil {
+		t.Fatal(err)
+	}
 	for _, w := range Workloads() {
 		for _, rate := range []float64{0, 1e6} {
 			if rate > 0 && w.ScanMax < 0 {

@@ -53,6 +53,9 @@ func (s Spec) resolve() (Spec, Workload, error) {
 	if err := s.check(); err != nil {
 		return s, load, err
 	}
+	if load.Transfers() && s.Keys < 2 {
+		return s, load, fmt.Errorf("a transfer needs at least two keys")
+	}
 
 	if load.Name == "mixed" {
 		load.Share[Read] = s.ReadRatio

@@ -17,6 +17,7 @@ type worker struct {
 	choose            chooser
 	pinger            Pinger
 	changer           Changer
+	bank              Bank
 	background        bool // it is the extra writer of Workload.Writer
 	samples           []sample
 	serial            uint64 // version of the last write that the ledger does not track
@@ -24,6 +25,7 @@ type worker struct {
 	hash              uint64 // of the data read; a deterministic run reports it, to compare stores
 
 	key, value, read []byte
+	payee            []byte // the second key of a transfer
 	op               operation
 	version, floor   uint64 // the version that op writes, and Ledger.floor of its key
 	outcome          outcome
@@ -97,6 +99,9 @@ func (w *worker) prepare() bool {
 	}
 
 	w.key = w.run.space.AppendKey(w.key[:0], op.number)
+	if op.kind == Transfer {
+		w.payee = w.run.space.AppendKey(w.payee[:0], op.payee)
+	}
 	w.floor = 0
 	if w.tracked() {
 		w.floor = w.run.spec.Ledger.floor(op.number.Slot())
@@ -108,9 +113,10 @@ func (w *worker) prepare() bool {
 }
 
 // tracked reports whether the ledger tracks the key of the current operation. It tracks no key in a
-// workload with Swap or Add operations, which is what load.Changes reports.
+// workload with Swap, Add or Transfer operations, which have keys of their own.
 func (w *worker) tracked() bool {
-	return w.run.spec.Ledger != nil && w.op.number.layer() == layerLoaded && !w.run.load.Changes()
+	return w.run.spec.Ledger != nil && w.op.number.layer() == layerLoaded &&
+		!w.run.load.Changes() && !w.run.load.Transfers()
 }
 
 func (w *worker) makeValue() {
@@ -153,6 +159,10 @@ func (w *worker) do() {
 	case Add:
 		o.err = w.changer.Add(w.key)
 		o.bytes = len(w.key)
+
+	case Transfer:
+		o.err = w.bank.Transfer(w.key, w.payee, w.op.amount)
+		o.bytes = len(w.key) + len(w.payee)
 
 	case Ping:
 		o.err = w.pinger.Ping()

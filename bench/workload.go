@@ -12,7 +12,7 @@ import (
 type Kind uint8
 
 // The kinds of operation. A read-modify-write is one operation: a Get, then a Put of a new value.
-// Add atomically increments a counter, and Ping is an empty request.
+// Add atomically increments a counter, Ping is an empty request, and Transfer is that of a [Bank].
 const (
 	Read Kind = iota
 	Update
@@ -22,10 +22,12 @@ const (
 	Swap // compare-and-set, retried after a conflict
 	Add
 	Ping
+	Transfer
 	kindCount
 )
 
-var kindNames = [kindCount]string{"read", "update", "insert", "scan", "rmw", "cas", "add", "ping"}
+var kindNames = [kindCount]string{"read", "update", "insert", "scan", "rmw", "cas", "add", "ping",
+	"transfer"}
 
 func (k Kind) String() string { return kindNames[k] }
 
@@ -56,6 +58,9 @@ type Workload struct {
 
 // Changes reports whether the workload needs a [Changer], a target that supports atomic updates.
 func (w *Workload) Changes() bool { return w.Share[Swap]+w.Share[Add] > 0 }
+
+// Transfers reports whether the workload needs a [Bank], whose accounts [OpenAccounts] has opened.
+func (w *Workload) Transfers() bool { return w.Share[Transfer] > 0 }
 
 // Workloads returns all workloads, in the order in which they are usually run. The six YCSB
 // workloads are from Cooper et al., "Benchmarking cloud serving systems with YCSB" (SoCC 2010).
@@ -106,6 +111,8 @@ func Workloads() []Workload {
 			Share: only(Swap)},
 		{Name: "counter", About: "increment counters; --keys 1 for one hot key (clusters only)",
 			Share: only(Add)},
+		{Name: "transfer", About: "move money between random accounts, and check the total",
+			Share: only(Transfer)},
 		{Name: "ping", About: "send empty requests to measure the minimum latency",
 			Share: only(Ping)},
 	}
@@ -136,6 +143,8 @@ type operation struct {
 	number Number
 	place  uint64 // position in the frontier, for an insert beyond the loaded keys
 	count  int    // pairs of a scan
+	payee  Number // of a transfer
+	amount int64  // of a transfer
 }
 
 // chooser chooses the operations of one worker. It does not allocate.
@@ -157,6 +166,9 @@ func (c *chooser) next(op *operation) bool {
 	switch op.kind {
 	case Insert:
 		return c.insert(op)
+	case Transfer:
+		c.transfer(op)
+		return true
 	case Scan:
 		op.count = c.load.ScanMin
 		if spread := c.load.ScanMax - c.load.ScanMin; spread > 0 {
@@ -226,6 +238,15 @@ func (c *chooser) insert(op *operation) bool {
 		op.number = c.space.Shuffled(i)
 	}
 	return true
+}
+
+// transfer chooses two different accounts and an amount.
+func (c *chooser) transfer(op *operation) {
+	keys := c.space.keys
+	payer := c.random.Uint64N(keys)
+	op.number = c.space.Loaded(payer)
+	op.payee = c.space.Loaded((payer + 1 + c.random.Uint64N(keys-1)) % keys)
+	op.amount = 1 + c.random.Int64N(maxAmount)
 }
 
 // place returns the key at position i in insertion order: first the loaded keys, shuffled, and then

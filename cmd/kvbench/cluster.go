@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 
 	"kvd/bench"
+	"kvd/bench/kvdbank"
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication/client"
@@ -31,6 +32,7 @@ func (l *levelFlag) Type() string   { return "level" }
 
 // cluster is a store that uses a ClusterClient, which routes each request to a replica of its key.
 type cluster struct {
+	kvdbank.Bank
 	ctx       context.Context
 	client    *client.ClusterClient
 	seed      *client.Client // of a node that --target names, for Ping
@@ -41,15 +43,20 @@ type cluster struct {
 	conflicts *atomic.Uint64 // of Swap, since the last call of Stats
 }
 
+func newClusterClient(addrs []string, o netquic.Options) *client.ClusterClient {
+	dial := func(addr string) (client.Caller, error) { return netquic.NewClient(addr, o) }
+	c := client.NewClusterClient(addrs, dial, netquic.ErrInDoubt)
+	c.Timeout = o.CallTimeout
+	return c
+}
+
 func dialCluster(ctx context.Context, s *settings) (store, error) {
 	o, err := s.network.options()
 	if err != nil {
 		return nil, err
 	}
 
-	dial := func(addr string) (client.Caller, error) { return netquic.NewClient(addr, o) }
-	c := client.NewClusterClient(s.addrs, dial, netquic.ErrInDoubt)
-	c.Timeout = s.network.timeout
+	c := newClusterClient(s.addrs, o)
 	c.Zone = s.zone
 
 	r, err := c.Ring(ctx)
@@ -69,7 +76,7 @@ func dialCluster(ctx context.Context, s *settings) (store, error) {
 		return nil, errors.Join(err, c.Close())
 	}
 
-	return &cluster{ctx: ctx, client: c, seed: seed, ring: &r,
+	return &cluster{Bank: newBank(ctx, c), ctx: ctx, client: c, seed: seed, ring: &r,
 		read: client.ReadOptions{Level: ring.Level(s.r)},
 		write: client.WriteOptions{Level: ring.Level(s.w),
 			Durability: lsm.Durability(s.durability)},
@@ -82,7 +89,7 @@ func (c *cluster) remote() bool { return true }
 func (c *cluster) describe(w bench.Workload) *bench.Cluster {
 	d := &bench.Cluster{N: min(c.ring.Replicas, len(c.ring.Members))}
 	need := func(l ring.Level) int {
-		if w.Changes() {
+		if w.Changes() || w.Transfers() {
 			l = ring.Quorum // linearizable writes always use a majority
 		}
 		n, _ := l.Need(d.N) // 0 if l exceeds N, which the requests report as an error

@@ -9,6 +9,9 @@
 // they do not exist. Stored values of another size cause a warning, and so does a flag that has no
 // effect on the target or the workloads. Progress goes to stderr and results go to stdout.
 //
+// The workload transfer resets the balances of its accounts first, and fails if their total has
+// changed afterwards.
+//
 // If --target is not given, kvbench uses KVD_TARGET, or the nodes at KVD_ADDR. KVD_KNOWN_NODES is
 // the default for --known-nodes.
 //

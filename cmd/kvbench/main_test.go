@@ -43,6 +43,7 @@ func TestUsageErrors(t *testing.T) {
 		{"readrandom --verify --value-size 10", "at least 20 bytes"},
 		{"readrandom --target embedded:~/db", "~/db: ~ is not expanded"},
 		{"readrandom --json=~/r.json", "~/r.json: ~ is not expanded"},
+		{"transfer --keys 1", "at least 2"},
 		{"mixed --read-ratio 2", "between 0 and 1"},
 	} {
 		code, stdout, stderr := kvbench(t, strings.Fields(c.args)...)

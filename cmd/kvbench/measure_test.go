@@ -3,11 +3,14 @@ package main
 import (
 	"encoding/json"
 	"fmt"
+	"io"
+	"slices"
 	"strings"
 	"testing"
 
 	"kvd/bench"
 	"kvd/cmd/kvprove/testaddr"
+	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication/server"
 )
@@ -61,6 +64,39 @@ func TestIgnoredFlagsAreReported(t *testing.T) {
 		if strings.Contains(warningsOf(r), name+" ") == (name == "--cache") {
 			t.Errorf("%s: warnings %q", name, r.Warnings)
 		}
+	}
+}
+
+// Sixteen workers contend for three accounts. The scan shows that the accounts are apart from the loaded keys.
+func TestEmbeddedTransfersKeepTheTotal(t *testing.T) {
+	r := results(t, "transfer fullscan --target embedded:%s --keys 3 --ops 200 --durability nosync", t.TempDir())
+	if total := (bench.Stat{Name: "total", Value: "3000000000, unchanged"}); r[0].Ops() != 200 ||
+		!slices.Contains(r[0].TargetStats, total) || r[0].Durability != "nosync" {
+		t.Errorf("%d transfers with %s: %v", r[0].Ops(), r[0].Durability, r[0].TargetStats)
+	}
+	if got := r[1].Operations[0].Entries; got != 200*3 {
+		t.Errorf("200 scans of 3 keys read %d pairs", got)
+	}
+}
+
+// forger is a store whose transfers empty the first account.
+type forger struct{ store }
+
+func (f forger) Transfer(from, _ []byte, _ int64) error {
+	return f.SetBalances([][]byte{from}, []byte("0"))
+}
+
+func TestWrongTotalFailsTheSession(t *testing.T) {
+	st, err := openEmbedded(t.Context(), t.TempDir(), lsm.NoSync, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer st.Close()
+	m := &session{settings: &settings{keys: 2, ops: 1, workers: 1}, store: forger{st}, stderr: io.Discard,
+		progress: newProgress(io.Discard)}
+	const want = "the balances add up to 1000000000 instead of 2000000000"
+	if err := m.workload(t.Context(), "transfer"); err == nil || m.report.Results[0].Offence != want {
+		t.Errorf("%v: %+v", err, m.report.Results)
 	}
 }
 

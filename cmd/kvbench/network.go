@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"kvd/bench"
+	"kvd/bench/kvdbank"
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication/client"
@@ -44,6 +45,8 @@ func (s *networkSettings) addTo(f *pflag.FlagSet) {
 
 // node is a store that sends all requests to one kvd node. It is safe for concurrent use.
 type node struct {
+	kvdbank.Bank // has its own connections, because only a ClusterClient has transactions
+
 	ctx        context.Context
 	client     *client.Client
 	durability lsm.Durability
@@ -60,7 +63,8 @@ func dialNode(ctx context.Context, addr string, d lsm.Durability,
 	if err != nil {
 		return nil, err
 	}
-	n := &node{ctx: ctx, client: c, durability: d, counters: &counters{}}
+	n := &node{Bank: newBank(ctx, newClusterClient([]string{addr}, o)), ctx: ctx, client: c,
+		durability: d, counters: &counters{}}
 	n.counters.last, err = n.metrics()
 	if err != nil {
 		return nil, errors.Join(err, n.Close())
@@ -120,7 +124,7 @@ func (n *node) warnings() []string {
 }
 
 func (n *node) withDurability(d lsm.Durability) bench.Target {
-	return &node{n.ctx, n.client, d, n.counters}
+	return &node{n.Bank, n.ctx, n.client, d, n.counters}
 }
 
 func (n *node) Put(key, value []byte) error {
@@ -175,4 +179,4 @@ func (n *node) Stats() []bench.Stat {
 	return n.counters.since(m)
 }
 
-func (n *node) Close() error { return n.client.Close() }
+func (n *node) Close() error { return errors.Join(n.client.Close(), n.Bank.Client.Close()) }

@@ -25,8 +25,8 @@ func TestWorkloadsLeaveTheKeysOfAnApplication(t *testing.T) {
 	standalone := serve(t, server.Config{Listen: testaddr.Free()}).Addr()
 
 	for url, workloads := range map[string]string{
-		"kvd://" + member + "?timeout=1m&tls=" + tls:                                      "cas counter",
-		"kvd://" + standalone + "?timeout=1m&known-nodes=" + os.Getenv("KVD_KNOWN_NODES"): "",
+		"kvd://" + member + "?timeout=1m&tls=" + tls:                                      "cas counter transfer",
+		"kvd://" + standalone + "?timeout=1m&known-nodes=" + os.Getenv("KVD_KNOWN_NODES"): "transfer",
 	} {
 		c, err := connect.Dial(t.Context(), url)
 		if err != nil {

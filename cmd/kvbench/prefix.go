@@ -11,7 +11,7 @@ import (
 // kvbench reads and writes on a node therefore have one of these prefixes.
 const (
 	keyPrefix    = "kvbench/"
-	atomicPrefix = "atomic/" + keyPrefix // Swap and Add require the linearizable bucket
+	atomicPrefix = "atomic/" + keyPrefix // for the workloads that need a linearizable bucket
 )
 
 // keysEnd is the upper bound of a scan on a node.

@@ -20,6 +20,7 @@ import (
 // embedded, node and cluster.
 type store interface {
 	bench.Target
+	bench.Bank
 	bench.Reporter
 	remote() bool
 	// warnings describes how the store differs from what the command line suggests.
@@ -111,15 +112,23 @@ func (m *session) workload(ctx context.Context, name string) error {
 			return err
 		}
 	}
+	if w.Transfers() {
+		if err := m.openAccounts(ctx, spec); err != nil {
+			return err
+		}
+	}
 
 	m.progress.begin(name)
 	result, err := bench.Run(ctx, m.store, spec)
 	m.progress.end()
+	if w.Transfers() && err == nil {
+		err = m.checkTotal(ctx, spec, result)
+	}
 	if result != nil && (result.Ops() > 0 || result.Errors() > 0) {
 		if c, ok := m.store.(*cluster); ok {
 			result.Cluster = c.describe(w)
 		}
-		if w.Changes() {
+		if m.isLinearizable(w) {
 			result.KeyPrefix = atomicPrefix
 		} else if m.store.remote() {
 			result.KeyPrefix = keyPrefix
@@ -148,10 +157,12 @@ func (m *session) spec(name string) bench.Spec {
 		Stream: uint32(len(m.report.Results)),
 	}
 
-	if w, _ := bench.WorkloadByName(name); w.Changes() {
-		// A linearizable write is always synced, and these workloads read nothing.
+	w, _ := bench.WorkloadByName(name)
+	if m.isLinearizable(w) {
 		spec.Durability = durabilityNames[lsm.Sync]
-		spec.Ledger = nil
+	}
+	if w.Changes() || w.Transfers() {
+		spec.Ledger = nil // they read none of the loaded keys
 	}
 	return spec
 }

@@ -159,12 +159,20 @@ func (s *settings) checkSupport(workloads []string) error {
 			return usagef("%s requires a cluster target: --target cluster://HOST:PORT", name)
 		case w.Share[bench.Ping] > 0 && s.scheme == "embedded":
 			return usagef("%s requires a node: an embedded target cannot be pinged", name)
+		case w.Transfers() && s.keys < 2:
+			return usagef("%s requires --keys of at least 2", name)
 		}
 	}
 	return nil
 }
 
 func (s *settings) isCluster() bool { return s.scheme == "cluster" }
+
+// isLinearizable reports whether w writes to a linearizable bucket, which always syncs its writes
+// on a majority of the replicas.
+func (s *settings) isLinearizable(w bench.Workload) bool {
+	return w.Changes() || w.Transfers() && s.scheme != "embedded"
+}
 
 // ignoredFlags returns a warning for each flag on the command line that does not take effect.
 func (s *settings) ignoredFlags(names []string) (warnings []string) {
@@ -181,7 +189,7 @@ func (s *settings) ignoredFlags(names []string) (warnings []string) {
 		w, _ := bench.WorkloadByName(name)
 		hasFill = hasFill || w.Fill
 		hasOther = hasOther || !w.Fill
-		hasChanges = hasChanges || w.Changes()
+		hasChanges = hasChanges || s.isLinearizable(w)
 		hasReads = hasReads || w.Share[bench.Read]+w.Share[bench.Scan] > 0
 	}
 
@@ -189,7 +197,7 @@ func (s *settings) ignoredFlags(names []string) (warnings []string) {
 	ignored(!s.isCluster(), "--r --w --zone", "has no effect without --target cluster://HOST:PORT")
 	ignored(!isEmbedded, "--cache", "has no effect without --target embedded:DIR")
 	ignored(isEmbedded, "--connections --lanes --timeout", "has no effect on an embedded target")
-	ignored(hasChanges, "--r --w --durability", "has no effect on the workloads cas and counter")
+	ignored(hasChanges, "--r --w --durability", "has no effect on cas, counter and transfer")
 	ignored(!slices.Contains(names, "mixed"), "--read-ratio", "affects only the workload mixed")
 	ignored(!slices.Contains(names, "scan"), "--scan-keys", "affects only the workload scan")
 	ignored(!hasOther, "--warmup", "has no effect on a fill")
