@@ -129,7 +129,9 @@ func writeOverlay(dir, tree string, grace time.Duration) (string, error) {
 	main := filepath.Join(dir, "main.go")
 	files := map[string]string{filepath.Join(tree, "bench/driver/kvdriver/main.go"): main}
 	for _, name := range names {
-		files[filepath.Join(tree, "bench", name)] = filepath.Join(dir, name)
+		if name != "driver/transfer.go" || hasTransfers(tree) {
+			files[filepath.Join(tree, "bench", name)] = filepath.Join(dir, name)
+		}
 	}
 	if err := os.WriteFile(main, []byte(driverMain), 0o644); err != nil {
 		return "", err
@@ -150,6 +152,12 @@ func writeOverlay(dir, tree string, grace time.Duration) (string, error) {
 	}
 	overlay := filepath.Join(dir, "overlay.json")
 	return overlay, os.WriteFile(overlay, text, 0o644)
+}
+
+// hasTransfers reports whether a source tree is new enough for the workload transfer.
+func hasTransfers(tree string) bool {
+	_, err := os.Stat(filepath.Join(tree, "bench", "kvdbank"))
+	return err == nil
 }
 
 // clockGrace matches the constant that keeps a node from purging expired values for ten minutes

@@ -24,6 +24,7 @@ func TestSmoke(t *testing.T) {
 	for command, want := range map[string]string{
 		"requests -requests=put,cas,ycsb-f":       `YCSB F, nodes: 3, callers: 4 \| µs of CPU per request`,
 		"latency -conditions=slow-disk -loads=50": `one disk 10ms slower, peak with 4 callers \| kops/s`,
+		"transfers":                      `transfer, read first, callers: 4 \| kops/s`,
 		"frontend":                       `SET, callers: 4, pipeline: 16 \| peer messages per command`,
 		"http":                           `GET R=2, nodes: 3, callers: 4 \| kops/s`,
 		"standalone -against=../../..":   `GET, cached, callers: 4 \| kops/s`,

@@ -42,6 +42,8 @@ var measurements = []measurement{
 		[]string{"-rounds=3", "-mb=1200"}, measureDisk},
 	{"ycsb", "the same for the YCSB workloads A, B and F",
 		[]string{"-rounds=3", "-requests=ycsb-a,ycsb-b,ycsb-f", "-keys=100000"}, measureRequests},
+	{"transfers", "the same for transfers between random accounts; their total must not change",
+		[]string{"-rounds=3", "-for=5s"}, measureTransfers},
 	{"standalone", "throughput, latency and the server's CPU time of GET and PUT on one node",
 		[]string{"-rounds=3", "-callers=1,16,64,256"}, measureStandalone},
 	{"frontend", "throughput, CPU time and peer messages of Redis commands on three nodes",
@@ -76,11 +78,12 @@ var measurements = []measurement{
 // peersOf has the measurements that support peers.
 var peersOf = map[string][]string{"standalone": {"redis"}, "frontend": {"redis"}, "watch": {"etcd"},
 	"failover": {"etcd", "redis"}, "requests": {"etcd", "nats", "redis"},
-	"ycsb": {"etcd", "nats", "redis"}, "http": {"garage", "garage-nosync"}, "tail": {"redis"}}
+	"ycsb": {"etcd", "nats", "redis"}, "http": {"garage", "garage-nosync"}, "tail": {"redis"},
+	"transfers": {"etcd"}}
 
 // measuredInBursts lists the measurements whose builds run side by side. The others time an event
 // or background work, which another cluster would disturb.
-var measuredInBursts = []string{"requests", "ycsb", "standalone", "frontend", "http"}
+var measuredInBursts = []string{"requests", "ycsb", "transfers", "standalone", "frontend", "http"}
 
 func main() {
 	netquic.NoBufferWarning()

@@ -52,16 +52,18 @@ func (s *settings) flags() *flag.FlagSet {
 	valueFlag(f, &s.rounds, "rounds", "1", "`number` of times to measure each store", positive)
 	valueFlag(f, &s.window, "for", "2s", "`duration` of each measurement", duration)
 	valueFlag(f, &s.burstLength, "burst", "50ms",
-		"requests, ycsb, standalone, frontend, http: `duration` of a burst with -against", duration)
+		"requests, ycsb, transfers, standalone, frontend, http: `duration` of a burst with "+
+			"-against", duration)
 	valueFlag(f, &s.keys, "keys", "20000",
 		"`number` of keys that requests use (16 bytes; values have 100)", positive)
 
 	choiceFlag(f, &s.peers, "peers", "",
-		"requests, ycsb, standalone, frontend, http, tail, watch, failover: other `stores`", peers)
+		"requests, ycsb, transfers, standalone, frontend, http, tail, watch, failover: "+
+			"other `stores`", peers)
 	choiceFlag(f, &s.requests, "requests", "put,cas,get", "requests, ycsb: `types`", requestTypes)
 	listFlag(f, &s.nodes, "nodes", "3", "requests, ycsb, overload: `numbers` of nodes", positive)
 	listFlag(f, &s.callers, "callers", "64",
-		"requests, ycsb, standalone, frontend, http: `numbers` of callers; "+
+		"requests, ycsb, transfers, standalone, frontend, http: `numbers` of callers; "+
 			"latency, overload, watch: callers that find the peak", positive)
 
 	choiceFlag(f, &s.conditions, "conditions", "plain,distant,slow-disk", "latency: `list` of",

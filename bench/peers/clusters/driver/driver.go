@@ -1,7 +1,7 @@
 // Package driver generates the load of the clusters command. The client library is part of what is
 // measured, so the command compiles this package into each source tree and runs it as a child
 // process. The package may therefore import only the standard library, package bench, and the API
-// of the oldest release that is compared (ac710e0).
+// of the oldest release that is compared (ac710e0). The exception is transfer.go.
 package driver
 
 import (
@@ -31,14 +31,15 @@ type Config struct {
 // Job is any later message. Each message cancels the previous job, and the process sends one Reply
 // for each job that has a Workload or a Fill.
 type Job struct {
-	Workload string // one of bench.Workloads
-	Keys     uint64
-	Callers  int
-	Duration time.Duration
-	Ops      uint64
-	Rate     float64 // requests per second of an open loop; 0 for a closed loop
-	ReadOne  bool    // read from one replica instead of a quorum
-	Verify   bool    // check each read against the writes of this and earlier verified jobs
+	Workload  string // one of bench.Workloads
+	Keys      uint64
+	Callers   int
+	Duration  time.Duration
+	Ops       uint64
+	Rate      float64 // requests per second of an open loop; 0 for a closed loop
+	ReadOne   bool    // read from one replica instead of a quorum
+	ReadFirst bool    // a transfer reads the balances, instead of adding to them
+	Verify    bool    // check each read against the writes of this and earlier verified jobs
 
 	ValueBytes int    // 0 means 100
 	Seed       uint64 // selects the sequence of keys

@@ -52,10 +52,11 @@ func (v *Versions) Swap(key []byte, write func(version uint64) (uint64, error)) 
 // target is a kvd cluster. It runs one job at a time.
 type target struct {
 	PointTarget
-	client   *client.ClusterClient
-	read     client.ReadOptions
-	versions Versions
-	ledger   *bench.Ledger
+	client    *client.ClusterClient
+	read      client.ReadOptions
+	readFirst bool
+	versions  Versions
+	ledger    *bench.Ledger
 }
 
 // NewClient returns a client of the cluster.
@@ -81,6 +82,7 @@ func (t *target) run(ctx context.Context, job Job) (*bench.Result, error) {
 		return nil, job.Fill.write(ctx, t.client)
 	}
 
+	t.readFirst = job.ReadFirst
 	t.read = client.ReadOptions{}
 	if job.ReadOne {
 		t.read.Level = ring.Level(1)
