@@ -321,3 +321,11 @@ func (c *chaosCluster) wipe(i int) {
 	c.kill(i)
 	c.Wipe(c.nodes[i].Member)
 }
+
+// retry calls do until it succeeds, for operations that fail while nodes connect or recover.
+func (c *chaosCluster) retry(do func() error) {
+	c.t.Helper()
+	if err := kvdtest.Retry(2*time.Minute, do); err != nil {
+		c.t.Fatal(err)
+	}
+}

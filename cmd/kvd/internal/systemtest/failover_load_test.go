@@ -211,10 +211,14 @@ func nativeRequests(c *client.ClusterClient) []namedRequest {
 	}})
 }
 
-func frontEndRequests(t *testing.T, n *chaosNode) []namedRequest {
+func httpOf(t *testing.T, n *chaosNode) httpEndpoint {
 	pool := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 256}}
 	t.Cleanup(pool.CloseIdleConnections)
-	return append(endpointRequests("HTTP", httpEndpoint{pool, n.Ready.HTTP}),
+	return httpEndpoint{pool, n.Ready.HTTP}
+}
+
+func frontEndRequests(t *testing.T, n *chaosNode) []namedRequest {
+	return append(endpointRequests("HTTP", httpOf(t, n)),
 		lineRequest(t, n.Ready.Redis, "SET KEY a", "+OK", "GET KEY", "$1\r\na",
 			"SET KEY b", "+OK", "GET KEY", "$1\r\nb"),
 		lineRequest(t, n.Ready.Redis, "INCR KEY", ":ROUND", "EXISTS KEY", ":1"),

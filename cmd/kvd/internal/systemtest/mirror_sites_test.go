@@ -72,13 +72,15 @@ func (s *mirrorSites) connect() {
 	s.from, s.to = from, s.dial(s.target)
 }
 
-func (s *mirrorSites) dial(c *chaosCluster) *client.ClusterClient {
-	root, err := connect.Dial(s.t.Context(), s.urlOf(c, "root"))
+func (s *mirrorSites) dial(c *chaosCluster) *client.ClusterClient { return s.dialAs(c, "root") }
+
+func (s *mirrorSites) dialAs(c *chaosCluster, user string) *client.ClusterClient {
+	k, err := connect.Dial(s.t.Context(), s.urlOf(c, user))
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	s.t.Cleanup(func() { _ = root.Close() })
-	return root
+	s.t.Cleanup(func() { _ = k.Close() })
+	return k
 }
 
 func (s *mirrorSites) tokenFile(user string) string {
