@@ -179,6 +179,13 @@ func (c *committer) propose(l *Leader) {
 		}
 	}
 
+	for _, in := range c.intents {
+		for i := 0; i < len(in.Writes) && !in.isChosen; i++ {
+			base := l.stateOf(in.locks[i].latest())
+			notes = l.appendVersionNote(notes, in.Writes[i].Version, base, nil)
+		}
+	}
+
 	if c.record.name == "" {
 		c.record.name = string(CommitKey(l.Partition))
 	}
