@@ -221,7 +221,8 @@ func (c *chaosCluster) restoreCluster(url string, flags ...string) {
 		c.wipe(i)
 	}
 	for _, n := range c.nodes {
-		if err := c.command(append([]string{"restore", url, "--node", n.ID, "--data", n.Data}, flags...)...); err != nil {
+		args := append([]string{"restore", url, "--node", n.ID, "--data", n.Data}, flags...)
+		if err := c.command(args...); err != nil {
 			c.t.Fatal(err)
 		}
 	}
@@ -302,7 +303,7 @@ func TestPlannedSwitchOfAMirrorKeepsWholeTransfers(t *testing.T) {
 	skipUnlessLong(t, "real processes")
 	s := &bankSites{mirrorSites: newMirrorSites(t, drawSeed(t), false, "atomic")}
 	s.shareUsers()
-	s.admin(s.source, "user", "add", "app", "--read", "atomic/", "--write", "atomic/", "--token-out", s.tokenFile("app"))
+	s.admin(s.source, "user", "add", "app", "--read-write", "atomic/", "--token-out", s.tokenFile("app"))
 	s.admin(s.source, "health")
 	b := openBank(t, s.source.r, func(int) *client.ClusterClient { return s.dialAs(s.source, "app") })
 	b.start()
