@@ -291,7 +291,7 @@ func (c *committer) resend(l *Leader) {
 	// On a busy partition the next batch replaces the commit record anyway. Clearing it here, and
 	// not as soon as its entries are applied, therefore saves a write per transaction.
 	if !c.record.isOutstanding() && c.isClearable() {
-		c.isRecordDue = true
+		c.requestRecord()
 	}
 
 	// Let advanceLock look at every lock again, for example to discard cancelled requests.
