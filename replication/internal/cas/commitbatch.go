@@ -1,6 +1,7 @@
 package cas
 
 import (
+	"cmp"
 	"slices"
 
 	"kvd/replication/internal/invariants"
@@ -39,7 +40,8 @@ func (c *committer) evaluateWaiting(l *Leader, mayWrite bool) (hasWriters bool) 
 
 		if isWriter {
 			size := int(r.Txn.Size()) + len(r.Txn.locks)*entryOverhead
-			if r.Txn.obstacle = c.intentInTheWay(batchBytes + size); r.Txn.obstacle != nil {
+			r.Txn.obstacle = cmp.Or(c.intentWithClaim(r.Txn), c.intentInTheWay(batchBytes+size))
+			if r.Txn.obstacle != nil {
 				c.isDirty = true
 				return false
 			}

@@ -16,7 +16,8 @@ import (
 //
 // A request that needs a locked key leaves the queues of all its keys, and waits at the intent. If
 // it stayed, a Prepare could wait behind it for an intent without regard to their ages, and so
-// close a cycle.
+// close a cycle. Other intents could then take its keys in turn forever, so a transaction that has
+// to wait again claims its keys: a Prepare that needs one meets the same intent, after it.
 
 // intent is an Intent in the leader's memory.
 type intent struct {
@@ -25,7 +26,9 @@ type intent struct {
 	locks    []*keyLock // of Writes, and then of Reads
 	isChosen bool       // a chosen commit record has it
 
-	waiters    []blockedRequest
+	waiters []blockedRequest
+	claims  map[string]*Request // the keys of the waiters that have waited before
+
 	isWanted   bool // a request has needed one of its keys
 	ticks      int  // calls of Leader.Resend since it was prepared or settled
 	isSettling bool // the caller is asking the home
@@ -158,7 +161,34 @@ func (c *committer) awaitIntent(l *Leader, r *Request) {
 		l.fail(r, wire.ErrLocked)
 	default:
 		in.waiters = append(in.waiters, blockedRequest{request: r})
+		if r.Txn.hasWaited && len(r.Txn.locks) > 1 {
+			in.claim(r)
+		}
+		r.Txn.hasWaited = true
 	}
+}
+
+func (in *intent) claim(r *Request) {
+	if in.claims == nil {
+		in.claims = make(map[string]*Request)
+	}
+	for _, k := range r.Txn.locks {
+		in.claims[k.name] = r
+	}
+}
+
+// intentWithClaim returns an intent whose waiter has claimed a key that t would lock, or nil.
+func (c *committer) intentWithClaim(t *Txn) *intent {
+	for _, in := range c.intents {
+		isClaimed := func(k *keyLock) bool {
+			r := in.claims[k.name]
+			return r != nil && !r.IsCanceled
+		}
+		if len(in.claims) > 0 && t.is(wire.Prepare) && slices.ContainsFunc(t.locks, isClaimed) {
+			return in
+		}
+	}
+	return nil
 }
 
 // wake queues the requests that have waited for an intent again.
@@ -172,7 +202,7 @@ func (c *committer) wake(in *intent) {
 			c.touch(k)
 		}
 	}
-	in.waiters = nil
+	in.waiters, in.claims = nil, nil
 	c.isDirty = true
 }
 

@@ -412,3 +412,26 @@ func TestFlushWaitsForIntents(t *testing.T) {
 	p.want(p.step(wire.Commit, 1), nil)
 	p.want(flush, nil)
 }
+
+// Each key is locked again as soon as it is free, so they are never free at the same time.
+func TestTransactionIsNotStarvedByIntentsOnItsKeysInTurn(t *testing.T) {
+	for _, txn := range []*wire.Txn{writesNew("a", "b"), {Reads: keyNames[:]}} {
+		p := newTrio(t)
+		prepare := func(id uint64) *Request {
+			return p.transact(writesNew(string(keyNames[id%2])),
+				&wire.Step{Kind: wire.Prepare, ID: id, Age: id, MayWait: true})
+		}
+		prepares := []*Request{prepare(0), prepare(1)}
+		both := p.transact(txn, nil)
+		for id := range uint64(10) {
+			prepares = append(prepares, prepare(id+2))
+			if oldest := slices.IndexFunc(prepares, func(r *Request) bool { return p.done[r] }); oldest >= 0 {
+				p.step(wire.Commit, prepares[oldest].Txn.Step.ID)
+				prepares = slices.Delete(prepares, oldest, oldest+1)
+			}
+		}
+		if p.want(both, nil); len(prepares) > 2 {
+			t.Errorf("%d Prepares remain", len(prepares))
+		}
+	}
+}

@@ -25,7 +25,8 @@ type Txn struct {
 	// LacksIntent is a result of a Commit: the partition knows nothing of the transaction any more.
 	LacksIntent bool
 
-	obstacle *intent // must end before the transaction can be evaluated
+	obstacle  *intent // must end before the transaction can be evaluated
+	hasWaited bool    // for an intent
 
 	locks   []*keyLock // the distinct keys, from admission until the transaction is done
 	blocker int        // index of the lock that was last found not to be ready
