@@ -435,3 +435,13 @@ func TestTransactionIsNotStarvedByIntentsOnItsKeysInTurn(t *testing.T) {
 		}
 	}
 }
+
+// The request arrives under the key Home, for which nobody has checked the client's permissions.
+func TestTransactionOnOneKeyLeavesItsHomeKeyAlone(t *testing.T) {
+	p := newTrio(t)
+	txn := writesNew("b")
+	txn.Home = []byte("a")
+	p.want(p.transact(txn, nil), nil)
+	p.wantValue(p.get("a"), "old")
+	p.wantValue(p.get("b"), "new")
+}

@@ -38,10 +38,10 @@ type Txn struct {
 
 func (t *Txn) is(kind wire.StepKind) bool { return t.Step != nil && t.Step.Kind == kind }
 
-// SpansKeys reports whether a transaction has more than one key. Only such a transaction needs the
-// commit record, and only if it writes.
+// SpansKeys reports whether a transaction has more than one key, counting the Home by which it is
+// routed. Only such a transaction needs the commit record, and only if it writes.
 func SpansKeys(t *wire.Txn) bool {
-	var first []byte
+	first := t.Home
 	for key := range t.Keys() {
 		if first == nil {
 			first = key
