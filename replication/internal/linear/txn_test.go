@@ -31,6 +31,24 @@ func TestTransactionSimulation(t *testing.T) {
 	sim.RunSeeds(t, "transactions", seeds, 50, sim.DrawTransactions)
 }
 
+// TestTwoPhaseSimulation checks the same for banks whose keys are in two to five partitions. Some
+// seeds add evictions and flushes, a watcher of the change feed, or snapshots of all banks.
+func TestTwoPhaseSimulation(t *testing.T) {
+	testform.Slow(t)
+	testform.SkipRace(t, "each seed has one goroutine, and TestSimulation covers the workers")
+	t.Parallel()
+	seeds := testform.Size[uint64](1, 3, 10)
+	if ring.Partitions < 1024 && !testing.Short() {
+		seeds = 300
+	}
+	counters := sim.RunSeeds(t, "two-phase", seeds, 50, sim.DrawTwoPhase)
+	for _, name := range sim.RarePaths {
+		if counters["seeds"] >= 300 && counters[name] == 0 {
+			t.Errorf("the seeds have no %s", name)
+		}
+	}
+}
+
 // The leader dies when the writes are only in the commit record. They span several pages.
 func TestScanSeesWritesInCommitRecord(t *testing.T) {
 	s, owners := sim.CommitCluster(t)

@@ -90,6 +90,7 @@ func (s *Cluster) restore(from *snapshot, rng *rand.Rand) *Cluster {
 		Counters: s.Counters}
 	r.Setup.Late = 0
 	r.Setup.Cold = false
+	r.Setup.TwoPhase = false // it has no clients
 	r.Checker = newChecker(r)
 	r.Net.Faults = simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}
 

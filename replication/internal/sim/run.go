@@ -167,18 +167,19 @@ func (s *Cluster) String() string {
 	return fmt.Sprintf("%+v", s.Setup)
 }
 
-// RunSeeds simulates seeds, repeats those that are multiples of repeatEvery, and logs the summed
-// counters. Seeds run on all processors, so change must not modify anything but its argument. A
-// repeated seed must give the same trace. label names the simulation in the log lines that begin
-// with "proof:", which cmd/kvprove reads.
-func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func(*Setup)) {
+// RunSeeds simulates seeds, repeats those that are multiples of repeatEvery, and logs and returns
+// the summed counters. Seeds run on all processors, so change must not modify anything but its
+// argument. A repeated seed must give the same trace. label names the simulation in the log lines
+// that begin with "proof:", which cmd/kvprove reads.
+func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64,
+	change func(*Setup)) map[string]int64 {
 	if *Seed != 0 {
 		s := Simulate(Concurrent(t), *Seed, withLinks(*Seed, withFailedDisks(*Seed, change)))
 		t.Logf("%v\n%v\ntrace %x", s, s.Counters, s.Net.Hash())
 		if s.Failure != "" {
 			t.Fatal(s.Failure)
 		}
-		return
+		return s.Counters
 	}
 
 	began := time.Now()
@@ -235,6 +236,7 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 	for _, name := range slices.Sorted(maps.Keys(total)) {
 		t.Logf("proof: %s %s %d", label, name, total[name])
 	}
+	return total
 }
 
 // runSeed simulates one seed and returns its counters. With twice, a second run must give the same

@@ -37,6 +37,7 @@ type Setup struct {
 	Expires      bool // some values have a TTL; a minority of the clocks is wrong
 	CAS          bool // clients use only a linearizable bucket
 	Transactions bool // they send transactions too; see TestTransactionSimulation
+	TwoPhase     bool // the keys of each bank are in several partitions; see DrawTwoPhase
 	Snapshots    bool // they mostly read, also all tags at once; see DrawSnapshots
 	Caches       bool // their bucket is a cache without a TTL or a size; see TestCacheSimulation
 	// NewHistory, if set, makes the clients applications that check only their own calls.

@@ -14,9 +14,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// The bank workload tests transactions with transfers between accounts. The keys of a transaction
-// share a hash tag, and each tag is a separate bank. The note is a key that is not an account, and
-// so can be written without a check.
+// The bank workload tests transactions with transfers between accounts. Each hash tag is a separate
+// bank, except that with Setup.TwoPhase the keys of a bank have several tags. The note is a key
+// that is not an account, and so can be written without a check.
 //
 // A tag has bankAccounts accounts and one note. The balances start at 0, and must always add up to
 // 0. A value is "BALANCE SERIAL", so no value is written twice, and it ends in " ttl" if it has a
@@ -45,7 +45,7 @@ func (s *bankState) total() (sum int) {
 
 // bankTag is the history of the keys of one hash tag. txn_check.go checks that it is strictly
 // serializable (T1), and that no transfer is visible in part (T2). T3 demands that, after the
-// faults, every request ends and every key is readable.
+// faults, every request ends, every commit record becomes empty, and every key is readable.
 type bankTag struct {
 	keys      [bankKeys][]byte
 	last      [bankKeys]wire.KeyState // what a client has last seen; conditions are based on it
@@ -64,18 +64,25 @@ type bank struct {
 	commands []*bankCommand
 	backup   *backup
 	lagging  *Node // loses half of its Paxos messages; nil if there is none
+	paths    pathCounter
 }
 
 func newBank(s *Cluster) *bank {
-	b := &bank{sim: s, sentAt: map[string]time.Duration{}}
+	b := &bank{sim: s, sentAt: map[string]time.Duration{},
+		paths: pathCounter{map[messageID]wire.StepKind{}, map[acceptID]int{}}}
 	for i := range s.Setup.Keys {
 		tag := &bankTag{values: map[[2]uint64]string{}}
 		for k := range tag.keys {
 			tag.keys[k] = fmt.Appendf(nil, "atomic/{%d}%d", s.seed%100+uint64(i), k)
-			// The checks of convergence and of tombstones take their keys from this map.
-			s.atomics.byKey[string(tag.keys[k])] = nil
 		}
-		s.atomics.byKey[string(cas.CommitKey(ring.PartitionOf(tag.keys[0])))] = nil
+		if s.Setup.TwoPhase {
+			tag.spreadKeys(s.seed, i)
+		}
+		for _, key := range tag.keys {
+			// The checks of convergence and of tombstones take their keys from this map.
+			s.atomics.byKey[string(key)] = nil
+			b.noteHome(key)
+		}
 		b.tags = append(b.tags, tag)
 	}
 
@@ -86,6 +93,11 @@ func newBank(s *Cluster) *bank {
 		b.backup = newBackup(s)
 	}
 	return b
+}
+
+// noteHome includes the commit record of the partition of key in the check of convergence.
+func (b *bank) noteHome(key []byte) {
+	b.sim.atomics.byKey[string(cas.CommitKey(ring.PartitionOf(key)))] = nil
 }
 
 // chooseLagging keeps changing the lagging node. Such a node has only some writes of a transaction,
@@ -195,6 +207,13 @@ func (r *bankRequest) transfer(from, to, amount int) {
 // draw fills in a random request, and returns its name. The name of a request that must not be sent
 // as a transaction begins with "plain".
 func (r *bankRequest) draw() string {
+	if r.client.sim.Setup.TwoPhase {
+		defer r.drawHome()
+		if name := r.drawTwoPhase(); name != "" {
+			return name
+		}
+	}
+
 	rng := r.client.rng
 	accounts := rng.Perm(bankAccounts)
 	anyKey := rng.IntN(bankKeys)
@@ -347,9 +366,15 @@ func (r *bankRequest) end(o *bankOp, kind wire.Kind, response []byte) {
 		s.Counters["conditions not met"]++
 		key := r.keys[failed]
 		// check adds each checked key to the reads, so failed is an index into both lists.
-		if r.txn.Checks[failed].If != wire.IfRevision &&
+		omitsReads := len(result.Reads) == 0 && r.txn.AnyCheck
+		if !omitsReads && r.txn.Checks[failed].If != wire.IfRevision &&
 			string(result.Reads[failed].Value) == r.intent.saw[key] {
 			s.Failf("T1: the check of %s failed, although the key is unchanged", r.tag.keys[key])
+		}
+		for i := 0; i < failed && !r.txn.AnyCheck; i++ {
+			if string(result.Reads[i].Value) != r.intent.saw[r.keys[i]] {
+				s.Failf("T1: the check of %s is not the first that failed", r.tag.keys[key])
+			}
 		}
 	}
 
@@ -396,6 +421,11 @@ func (c *client) bankRequest(node *Node) {
 	case 1:
 		c.sendCommand(node, r.tag)
 		return
+	case 2:
+		if s.Setup.TwoPhase && s.Setup.Caches && !s.Setup.Watches && c.rng.IntN(2) == 0 {
+			c.flushNote(node, r.tag)
+			return
+		}
 	}
 
 	o := r.begin(r.draw())
@@ -457,6 +487,7 @@ func (b *bank) finish() {
 	if b.pending > 0 {
 		s.Failf("T3: %d requests have received no response", b.pending)
 	}
+	s.awaitFinished()
 	for _, t := range b.tags {
 		t.check(s, "the history", t.history, t.audit(s))
 	}
@@ -464,22 +495,11 @@ func (b *bank) finish() {
 		b.backup.check()
 	}
 
-	if s.seed%16 != 0 { // the remaining checks take many virtual seconds
-		return
-	}
-
-	s.RunFor(core.ServedFor + Timeout)
-	s.Checker.Idle()
-	for _, t := range b.tags {
-		part := ring.PartitionOf(t.keys[0])
-		for _, id := range s.Place.Owners(part) {
-			// The commit record of a partition holds the writes of a transaction until they have
-			// reached their keys, so it must be empty in an idle cluster; see package cas.
-			rec, _ := cas.RecordOf(s.ByID[id].Disk.Live.Object(part, cas.CommitKey(part)))
-			content, err := cas.DecodeCommit(rec.Value)
-			if writes := content.Writes(); len(writes) > 0 || err != nil {
-				s.Failf("T3: %s still has a commit record with writes", id)
-			}
-		}
+	if s.seed%16 == 0 || (s.Setup.TwoPhase && s.seed%2 == 0) { // it takes many virtual seconds
+		s.RunFor(core.ServedFor + stepTimeout + Timeout)
+		s.Checker.Idle()
 	}
 }
+
+// stepTimeout is that of the Commits and the Settles in package linear.
+const stepTimeout = 5 * time.Second

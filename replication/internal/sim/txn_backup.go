@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/offlinemerge"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/fixture"
@@ -166,6 +167,7 @@ func (b *backup) check() {
 		})
 
 	s.Counters["backups merged"]++
+	b.countIntents()
 	if err != nil {
 		s.Failf("T4: merging the backup: %v", err)
 	}
@@ -174,6 +176,30 @@ func (b *backup) check() {
 	}
 	if s.seed%4 == 1 && s.Failure == "" { // only odd seeds have a backup
 		b.checkRestoredCluster()
+	}
+}
+
+// countIntents counts the intents in the latest commit records of the checkpoints.
+func (b *backup) countIntents() {
+	latest := func(part ring.Partition) cas.Commit {
+		var rec cas.Record
+		for _, pairs := range b.checkpoints {
+			if r, _ := cas.RecordOf(pairs.Object(part, cas.CommitKey(part))); r.At > rec.At {
+				rec = r
+			}
+		}
+		content, _ := cas.DecodeCommit(rec.Value)
+		return content
+	}
+	for part := range ring.Partition(ring.Partitions) {
+		for _, in := range latest(part).Intents {
+			isOwn := func(m cas.Mark) bool { return m.ID == in.ID }
+			if slices.ContainsFunc(latest(in.Home).Marks, isOwn) {
+				b.sim.Counters["backups with an intent and its mark"]++
+			} else {
+				b.sim.Counters["backups with an intent but no mark"]++
+			}
+		}
 	}
 }
 
@@ -186,6 +212,7 @@ func (b *backup) checkRestoredCluster() {
 	}
 	for _, t := range s.bank.tags {
 		last := t.audit(r)
+		r.awaitFinished()
 		if r.Failure != "" {
 			s.Failf("T4: in the restored cluster at %s", r.Failure)
 		}

@@ -1,6 +1,8 @@
 package sim
 
 import (
+	"bytes"
+	"encoding/binary"
 	"slices"
 	"strings"
 	"time"
@@ -18,7 +20,7 @@ func AtomicPage(key []byte) *wire.Op {
 
 // scanTag scans the keys of one hash tag of the bank workload; see txn.go. The scan must see every
 // write that was acknowledged before it (T5). Some scans run in reverse, and some extend into the
-// next partition.
+// next partition. If the keys are in several partitions, it begins with a random one.
 func (c *client) scanTag(node *Node, tag *bankTag) {
 	s := c.sim
 	began := c.sim.Net.Now()
@@ -27,6 +29,12 @@ func (c *client) scanTag(node *Node, tag *bankTag) {
 	if s.Counters["scans"]%4 == 2 && op.Part < ring.Partitions-1 {
 		op.LastPart = op.Part + 1
 	}
+	if s.Setup.TwoPhase {
+		op.Part, op.LastPart = ring.PartitionOf(tag.keys[c.rng.IntN(bankKeys)]), 0
+		if other := ring.PartitionOf(tag.keys[c.rng.IntN(bankKeys)]); other > op.Part {
+			op.LastPart = other
+		}
+	}
 
 	c.call(node, op, func(_ uint64, response []byte) {
 		body, err := wire.DecodeResponse(response)
@@ -34,8 +42,12 @@ func (c *client) scanTag(node *Node, tag *bankTag) {
 			return
 		}
 
+		last := op.Part
 		if op.LastPart != 0 {
-			body = body[2:] // the partition in which the page ends
+			last, body = ring.Partition(binary.LittleEndian.Uint16(body)), body[2:]
+		}
+		if last > op.Part {
+			s.Counters["scans of several partitions"]++
 		}
 
 		values := map[string]string{}
@@ -44,13 +56,28 @@ func (c *client) scanTag(node *Node, tag *bankTag) {
 		}
 
 		for key, name := range tag.keys {
-			if !tag.mayBeCurrent(key, values[string(name)], began) {
+			part := ring.PartitionOf(name)
+			if part >= op.Part && part <= last &&
+				!tag.mayBeCurrent(key, values[string(name)], began) {
 				s.Failf("T5: a scan at %s that began at %v returns %q for %s", node.ID, began,
 					values[string(name)], name)
 			}
 		}
 		s.Counters["scans"]++
 	})
+}
+
+// checkCopy checks F2 for the copy of a watcher whose current round has begun at the given time.
+func (b *bank) checkCopy(copied map[string]wire.Response, began time.Duration) {
+	for _, tag := range b.tags {
+		for key, name := range tag.keys {
+			value := string(bytes.Join(copied[string(name)].Values, nil))
+			if !tag.mayBeCurrent(key, value, began) {
+				b.sim.Failf("F2: the watcher is current as of %v with %q for %s", began, value,
+					name)
+			}
+		}
+	}
 }
 
 // mayBeCurrent reports whether a key can have had a value at the time since or later. That is

@@ -213,6 +213,9 @@ func (w *Watcher) beginRound(at *feed.Cursor) {
 			if batch.Cursor.IsCurrent {
 				w.checkCurrent(acknowledged)
 			}
+			if batch.Cursor.IsCurrent && w.sim.bank != nil {
+				w.sim.bank.checkCopy(w.copy, began)
+			}
 			if batch.Cursor.MayWait() {
 				w.currentSince = began
 			}

@@ -50,7 +50,7 @@ func (w *Watcher) objectIn(pairs simdisk.Pairs, key string) version.Object {
 	content, _ := cas.DecodeCommit(commit.Value)
 	have, _ := cas.RecordOf(o)
 	for _, x := range content.Entries {
-		if string(x.Key) == key && x.At > have.At {
+		if string(x.Key) == key && x.Version > have.Version {
 			return x.Object()
 		}
 	}
@@ -88,7 +88,8 @@ func (w *Watcher) sampleAcknowledged() map[string]version.Object {
 	return states
 }
 
-// isLatest reports whether some node has the object o of a key, and none has a later write.
+// isLatest reports whether some node has the object o of a key, and none has a later write or an
+// intent for one.
 func (w *Watcher) isLatest(key string, o version.Object) (isHeld bool) {
 	rec, _ := cas.RecordOf(o)
 	isLater := func(d version.Dot) bool { return !o.Clock.Covers(d) }
@@ -96,7 +97,11 @@ func (w *Watcher) isLatest(key string, o version.Object) (isHeld bool) {
 		theirs := w.objectIn(n.Disk.Live, key)
 		isHeld = isHeld || (len(o.Clock) > 0 && theirs.Digest() == o.Digest())
 		if w.sim.Setup.CAS {
-			if other, _ := cas.RecordOf(theirs); other.At > rec.At {
+			content := n.CommitRecord(ring.PartitionOf([]byte(key)))
+			hasIntent := slices.ContainsFunc(content.Writes(), func(x cas.CommitEntry) bool {
+				return string(x.Key) == key && x.Version > rec.Version
+			})
+			if other, _ := cas.RecordOf(theirs); other.At > rec.At || hasIntent {
 				return false
 			}
 		} else if slices.ContainsFunc(theirs.Clock, isLater) {
