@@ -10,30 +10,9 @@ import (
 	"kvd/replication/client"
 )
 
-// This file has two remedies for scripts that meet conflicts. A script without declared keys moves
-// to the queue of a partition leader. A slow command holds its keys, which means that the leader
-// defers other writes to them; see client.Txn.Hold. A hold expires soon, so it is renewed while the
-// command runs.
-
-// runKeyless executes a script that declares no keys. Its first access selects the hash tag. After
-// a conflict it goes to the leader of that tag, because a queue is the only place where scripts do
-// not conflict with each other.
-func (x *Executor) runKeyless(ctx context.Context, c *frontend.Command, j *job) error {
-	ctx, cancel := context.WithTimeout(ctx, frontend.StoreTimeout)
-	defer cancel()
-	r := x.newRunner()
-	j.done = make(chan struct{})
-	if len(r.runBatch(ctx, []*job{j})) == 0 {
-		return j.err
-	}
-	// The job has to run again. r.home is the first key that it has accessed, if there is one.
-	if r.home == nil {
-		return r.runAlone(ctx, j)
-	}
-	routed := *c
-	routed.Keys = [][]byte{r.home.key}
-	return x.runAtomic(ctx, &routed, jobOf(&routed, false))
-}
+// A slow command that has met a conflict holds its keys, which means that their leaders defer other
+// writes to them; see client.Txn.Hold. A hold expires soon, so it is renewed while the command
+// runs.
 
 const (
 	// renewInterval is well below the time for which client.Txn.Hold lasts.

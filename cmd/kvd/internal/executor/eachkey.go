@@ -25,8 +25,8 @@ const fetchBytes = 1 << 20
 const sendBytes = wire.MaxObjectValueBytes
 
 // eachKey runs one command on this node with a request for each key, so it is atomic only for each
-// key. It serves the commands that need no transaction, and those that cannot have one: their keys
-// span hash tags, or their bucket is not linearizable.
+// key. It serves the commands that need no transaction, and those that cannot have one: their
+// bucket is not linearizable, or their keys span hash tags below feature level 11.
 //
 // The command works on the embedded txn (txn.go), which remembers its reads and buffers its writes.
 // eachKey performs the reads for that txn, by implementing the interface source, and sends the
@@ -377,6 +377,9 @@ func (t *eachKey) readClock() {
 		t.read(t.last.key, client.ReadOptions{Detail: true})
 	}
 }
+
+// ConfirmReads implements source. A script without a transaction has only one key.
+func (t *eachKey) ConfirmReads() error { return t.readErr }
 
 // clockOf returns the store's clock at a read, 0 if it was not reported. For a value that expires
 // it is derived from the remaining TTL, so that the two always agree.

@@ -60,11 +60,6 @@ func isOutage(err error) bool {
 		client.ErrClosed, context.DeadlineExceeded, context.Canceled)
 }
 
-// exceedsTxn reports whether a transaction of a standalone node was refused for its size.
-func exceedsTxn(err error) bool {
-	return !frontend.IsInDoubt(err) && (frontend.IsTooLarge(err) || has[*kv.BatchSizeError](err))
-}
-
 // isPast reports whether the store refused a write because its expiry has passed.
 func isPast(err error) bool { return errors.Is(wire.Cause(err), wire.ErrExpiryPassed) }
 

@@ -33,6 +33,10 @@ func (t *snapshot) guess(k *entry, needsRevision bool) {
 	if t.replica == nil || t.isContended || t.avoidsGuesses || t.bytes > maxReadBytes {
 		return
 	}
+	// Elsewhere the replica is often a transaction behind, and a wrong guess costs an abort.
+	if t.isForeign(k) {
+		return
+	}
 	h, ok := t.replica.Guess(k.key, budget.LeaseOf(t.ctx))
 	if !ok || (h.Version == 0 && needsRevision) {
 		return

@@ -22,6 +22,7 @@ import (
 //	response:  'r' | result ID uvarint, 0 in the last chunk | chunk of the result
 //	           's' | index in sentinels u8
 //	           'n' | size of a result that exceeds the limit of the request, uvarint
+//	           'm' | the key whose queue the command should join instead
 //	           'e' | error response of package wire
 //
 // The lower three bits of the mode hold options of the transaction; see jobMode. If the upper five
@@ -41,6 +42,7 @@ const (
 	chunkResponse    = 'r' // wire value
 	sentinelResponse = 's' // wire value
 	sizeResponse     = 'n' // wire value
+	movedResponse    = 'm' // wire value
 	errorResponse    = 'e' // wire value
 )
 
@@ -56,6 +58,12 @@ var sentinels = []error{errNotUnderstood, frontend.ErrSeveralKeys, frontend.ErrT
 type resultSizeError int
 
 func (e resultSizeError) Error() string { return fmt.Sprintf("the result has %d bytes", int(e)) }
+
+// movedError means that a command has not been committed, because of a conflict on a key in another
+// partition. Its value is that key.
+type movedError string
+
+func (e movedError) Error() string { return "the command belongs in the queue of another key" }
 
 const resultLimitShift = 3 // wire value
 
@@ -139,6 +147,9 @@ func appendFailure(dst []byte, err error) []byte {
 	if size, ok := err.(resultSizeError); ok {
 		return binary.AppendUvarint(append(dst, sizeResponse), uint64(size))
 	}
+	if key, ok := err.(movedError); ok {
+		return append(append(dst, movedResponse), key...)
+	}
 	if i := slices.IndexFunc(sentinels, func(e error) bool { return errors.Is(err, e) }); i >= 0 {
 		return append(dst, sentinelResponse, byte(i))
 	}
@@ -177,6 +188,10 @@ func decodeResponse(response []byte) (id uint64, chunk []byte, err error) {
 	case sizeResponse:
 		if size := d.Uvarint(); d.Reason == "" && size < 1<<30 {
 			return 0, nil, resultSizeError(size)
+		}
+	case movedResponse:
+		if len(d.Rest) > 0 {
+			return 0, nil, movedError(d.Rest)
 		}
 	case errorResponse:
 		if _, err = wire.DecodeResponse(d.Rest); err != nil && !has[*wire.MessageError](err) {

@@ -10,13 +10,12 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/budget"
 	"kvd/replication/client"
-	"kvd/replication/cluster"
 	"kvd/replication/ring"
 )
 
-// A Redis MULTI is atomic if it fits in one transaction. This file runs one that does not, for
-// example because its keys have different hash tags. The plan of a MULTI is the list of its
-// commands. The plan is first simulated (see check.go), and then applied in steps.
+// This file runs a Redis MULTI that cannot have a transaction: its bucket is not linearizable, or
+// it has several hash tags below feature level 11. The plan of a MULTI is the list of its commands.
+// The plan is first simulated (see check.go), and then applied in steps.
 
 // Limits of a MULTI that is not atomic.
 const (
@@ -26,12 +25,6 @@ const (
 	// multiWorkers is how many commands of a long MULTI are in flight.
 	multiWorkers = 64
 )
-
-// isDivisibleMulti reports whether c is a MULTI that is divided into steps if it cannot run as one
-// transaction. That excludes a MULTI on one key, which is atomic even without a transaction.
-func isDivisibleMulti(c *frontend.Command) bool {
-	return c.Multi != nil && !frontend.HaveOneKey(c.Keys)
-}
 
 // multi is the execution of a MULTI that is not atomic.
 type multi struct {
@@ -47,7 +40,7 @@ type multi struct {
 // before it has changed anything, it returns the error, so that the client can retry the MULTI.
 func (x *Executor) runMulti(ctx context.Context, c *frontend.Command) error {
 	m := multi{x: x, ctx: ctx, commands: c.Multi, plan: c.Multi.Plan()}
-	if len(m.plan) > 1 || isDivisibleMulti(c) { // a single write checks itself
+	if len(m.plan) > 1 || !frontend.HaveOneKey(c.Keys) { // a single write checks itself
 		err := x.check(ctx, m.plan)
 		c.Options.Meter.Keep(0) // the commands reserve their memory again
 		if err != nil {
@@ -66,9 +59,7 @@ func (x *Executor) runMulti(ctx context.Context, c *frontend.Command) error {
 type step struct{ from, to int }
 
 // stepsOf divides a plan into steps. If hasLeaders is set, partition leaders execute the
-// transactions of the bucket, and adjacent commands on one hash tag form one step. A single step
-// for the whole plan would repeat the transaction that has just failed, so in that case each
-// command becomes a step.
+// transactions of the bucket, and adjacent commands on one hash tag form one step.
 func stepsOf(plan []frontend.Command, hasLeaders bool) (steps []step) {
 	var stepTag []byte // nil if the last step cannot be continued
 	for i := range plan {
@@ -91,9 +82,6 @@ func stepsOf(plan []frontend.Command, hasLeaders bool) (steps []step) {
 		stepTag = tag
 	}
 
-	if hasLeaders && len(steps) == 1 {
-		return stepsOf(plan, false)
-	}
 	return steps
 }
 
@@ -104,29 +92,9 @@ func (m *multi) apply() {
 		m.runConcurrently(steps)
 		return
 	}
-	if m.x.hasSnapshots() {
-		steps = joinReads(m.plan, steps)
-	}
 	for _, s := range steps {
 		m.run(s)
 	}
-}
-
-// joinReads joins adjacent steps that only read, so that they share a snapshot. If its keys
-// keep changing, they run one by one.
-func joinReads(plan []frontend.Command, steps []step) (joined []step) {
-	mayWrite := func(c frontend.Command) bool { return !onlyReads(&c) }
-	wasRead := false
-	for _, s := range steps {
-		isRead := !slices.ContainsFunc(plan[s.from:s.to], mayWrite)
-		if isRead && wasRead {
-			joined[len(joined)-1].to = s.to
-		} else {
-			joined = append(joined, s)
-		}
-		wasRead = isRead
-	}
-	return joined
 }
 
 // runConcurrently gives the steps on one hash tag to the same worker, which keeps their order. A
@@ -199,9 +167,6 @@ func (m *multi) executeAlone(c frontend.Command) error {
 
 // executeTogether runs c, which combines the commands of a step, in one transaction.
 func (m *multi) executeTogether(c frontend.Command) error {
-	if !frontend.HaveOneTag(c.Keys) { // see joinReads
-		return m.x.trySnapshot(m.ctx, &c, snapshotAttempt{isOptimistic: true})
-	}
 	return c.Options.Meter.Retry(m.ctx, func() error {
 		return m.x.runAtomic(m.ctx, &c, jobOf(&c, true)) // true: read the declared keys ahead
 	})
@@ -233,10 +198,10 @@ func (m *multi) try(s step, execute func(frontend.Command) error) error {
 		m.hasWritten.Store(true)
 	}
 	// A command's own error, such as WRONGTYPE, is part of its reply and is not returned here. It
-	// fails only that command, as in Redis, and so do ErrNotLinearizable and a contended snapshot.
+	// fails only that command, as in Redis, and so does ErrNotLinearizable.
 	// Any other error is a failure of the store. Going on after it would apply commands out of
 	// order, and each might wait for its own timeout.
-	if err != nil && !isAny(err, client.ErrNotLinearizable, cluster.ErrContended) {
+	if err != nil && !errors.Is(err, client.ErrNotLinearizable) {
 		m.failure.CompareAndSwap(nil, &err)
 	}
 	return err

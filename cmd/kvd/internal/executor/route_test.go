@@ -40,16 +40,18 @@ func TestChooseRoute(t *testing.T) {
 			c.change(&command)
 		}
 		for isMember, want := range map[bool]route{false: c.standalone, true: c.member} {
-			if got := chooseRoute(&command, isMember, false); got != want {
+			if got := chooseRoute(&command, isMember, func() bool { return false }); got != want {
 				t.Errorf("%s (member: %v): route %d, want %d", c.name, isMember, got, want)
 			}
 		}
-		want := routeSnapshot
-		if c.member == routePartition {
-			want = routePartition
-		}
-		if got := chooseRoute(&command, true, true); got != want {
-			t.Errorf("%s, with a snapshot: route %d, want %d", c.name, got, want)
+		for isReadOnly, want := range map[bool]route{true: routeSnapshot, false: routeSpanning} {
+			if frontend.HaveOneTag(command.Keys) {
+				want = c.member
+			}
+			command.Options.IsReadOnly = isReadOnly
+			if got := chooseRoute(&command, true, func() bool { return true }); got != want {
+				t.Errorf("%s, at level 11: route %d, want %d", c.name, got, want)
+			}
 		}
 	}
 }
@@ -69,10 +71,11 @@ func batchOf(pipeline string) (b fixedBatch) {
 	for line := range strings.SplitSeq(pipeline, "; ") {
 		name, keys, _ := strings.Cut(line, " ")
 		c := keyed(keys)
-		c.Options.IsScript = name == "eval"
+		c.Options.IsScript = name == "eval" || name == "roam"
+		c.Options.MayLeaveTag = name == "roam"
 		c.Options.IsReadOnly = name == "get"
 		c.Options.HasShortReply = name == "set" || name == "del"
-		c.Options.IsDivisible = name == "del"
+		c.Options.IgnoresValues = name == "del"
 		b.commands = append(b.commands, c)
 	}
 	return b
@@ -110,6 +113,11 @@ func TestOnlyIndependentCommandsAreConcurrent(t *testing.T) {
 			{"atomic", "eval; set a", 16, "[0]"},
 			{"atomic", "set a; eval b c", 16, "[0]"},
 			{"other", "set a; eval b", 16, "[0]"},
+			// One that may leave its hash tag shares a round only with the commands of its chain.
+			{"atomic", "roam a; set b", 16, "[0]"},
+			{"atomic", "set a; roam b", 16, "[0]"},
+			{"atomic", "set a; roam a; roam a; set b; set a", 16, "[0 1 2]"},
+			{"atomic", "set a; set b; roam a; set c", 16, "[0][1]"},
 		} {
 			o.Bucket = c.bucket
 			g := New(&o).newGroup(t.Context(), batchOf(c.pipeline), c.width)

@@ -6,6 +6,8 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/lsm/budget"
 	"kvd/replication/client"
@@ -21,9 +23,6 @@ func (x *Executor) hasVectors() bool {
 	return x.cluster != nil && x.cluster.Node().HasNewFeatures()
 }
 
-// hasSnapshots reports whether a command that only reads can have keys with any hash tags.
-func (x *Executor) hasSnapshots() bool { return x.hasVectors() && x.isLinearizable() }
-
 // onlyReads reports whether a snapshot of its declared keys suffices for c.
 func onlyReads(c *frontend.Command) bool { return c.Options.IsReadOnly && !c.Options.IsScript }
 
@@ -33,9 +32,8 @@ const maxPageConflicts = 8
 
 // snapshotAttempt says how a snapshot deals with writes to its keys; see cluster.Vector.
 type snapshotAttempt struct {
-	isOptimistic bool
-	hold         uint64
-	holdTime     time.Duration
+	hold     uint64
+	holdTime time.Duration
 }
 
 // runSnapshot executes a command for which onlyReads is true.
@@ -53,7 +51,7 @@ func (x *Executor) runSnapshot(ctx context.Context, c *frontend.Command) error {
 }
 
 // trySnapshot makes one attempt. It fails with errConflict if the pages of a collection have
-// changed, or if it is optimistic and any key keeps changing.
+// changed.
 func (x *Executor) trySnapshot(ctx context.Context, c *frontend.Command, a snapshotAttempt) error {
 	v, err := x.takeSnapshot(ctx, c, a)
 	if a.hold != 0 {
@@ -81,15 +79,21 @@ func (x *Executor) trySnapshot(ctx context.Context, c *frontend.Command, a snaps
 // the frontend.Window, so the rest of a burst waits before its timeout begins.
 const maxSnapshotKeys = 8192
 
+// awaitTurn acquires n of turns.
+func (x *Executor) awaitTurn(ctx context.Context, turns *semaphore.Weighted, n int64) error {
+	if turns.TryAcquire(n) {
+		return nil
+	}
+	x.window.NoteDelay(ctx)
+	return turns.Acquire(ctx, n)
+}
+
 // takeSnapshot returns a view of the keys of c. It repeats the read as a client would.
 func (x *Executor) takeSnapshot(ctx context.Context, c *frontend.Command, a snapshotAttempt) (
 	*view, error) {
 	turn := min(int64(len(c.Keys)), maxSnapshotKeys/4) // a huge one leaves room for others
-	if !x.snapshotKeys.TryAcquire(turn) {
-		x.window.NoteDelay(ctx)
-		if err := x.snapshotKeys.Acquire(ctx, turn); err != nil {
-			return nil, err
-		}
+	if err := x.awaitTurn(ctx, x.snapshotKeys, turn); err != nil {
+		return nil, err
 	}
 	defer x.snapshotKeys.Release(turn)
 
@@ -105,14 +109,10 @@ func (x *Executor) takeSnapshot(ctx context.Context, c *frontend.Command, a snap
 		v.vector.IsSnapshot = true
 		v.vector.MaxBytes = maxReadBytes
 		v.vector.OmitsValues = c.Options.IgnoresValues
-		v.vector.IsOptimistic = a.isOptimistic
 		v.vector.Hold, v.vector.HoldTime = a.hold, a.holdTime
 
 		err := v.fetch(ctx, deadline)
 		if errors.Is(err, cluster.ErrContended) {
-			if a.isOptimistic {
-				err = errConflict
-			}
 			return nil, err
 		}
 		isLate := time.Since(began) >= retryTimeout(err) || ctx.Err() != nil

@@ -67,11 +67,6 @@ func (t *snapshot) stage(meter *memory.Meter) error {
 	return nil
 }
 
-// canCommit reports whether a cluster can commit the transaction, if necessary with staging.
-func (t *txn) canCommit() bool {
-	return t.fits() || (t.HasNewFeatures() && len(t.planStaging()) > 0)
-}
-
 // planStaging returns the collections that have parts to stage, or none if the rest of the
 // transaction would still be too large.
 func (t *txn) planStaging() (collections []*stagedCollection) {
@@ -82,7 +77,7 @@ func (t *txn) planStaging() (collections []*stagedCollection) {
 		}
 	}
 
-	size, writes := t.size(), len(t.writes)
+	rest := t.usageByPartition()
 	for _, k := range t.writes {
 		id, _, isPart := hashpages.ParsePart(k.key)
 		c := byID[id]
@@ -94,13 +89,13 @@ func (t *txn) planStaging() (collections []*stagedCollection) {
 		if len(c.parts) == 0 {
 			collections = append(collections, c)
 			marker, _ := c.Marker()
-			size, writes = size+len(marker), writes+1
+			rest[k.part].add(usage{writes: 1, bytes: len(marker)})
 		}
 		c.parts = append(c.parts, k)
-		size, writes = size-len(k.key)-len(k.next.Value), writes-1
+		rest[k.part].add(usage{writes: -1, bytes: -k.writtenBytes()})
 	}
 
-	if !fitsCommit(len(t.checked), writes, size) {
+	if !rest.fits() {
 		return nil
 	}
 	return collections
@@ -143,6 +138,7 @@ func (t *snapshot) sendStaged(c *stagedCollection, parts []client.TxnWrite) erro
 		Writes: append([]client.TxnWrite{root, marker}, parts...)})
 	switch {
 	case errors.Is(err, client.ErrCondition), isPast(err):
+		t.contended = c.root
 		return errConflict
 	case frontend.IsInDoubt(writeError(err)): // that does not concern the command
 		return fmt.Errorf("write the pages: %w", context.DeadlineExceeded)

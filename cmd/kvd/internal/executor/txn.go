@@ -81,11 +81,14 @@ type source interface {
 	scan(prefix []byte, visit func(key []byte) bool)
 	// readClock sets txn.now, if the store reports its clock.
 	readClock()
+	// ConfirmReads implements the function of the same name in package frontend.
+	ConfirmReads() error
 }
 
 // entry holds what a transaction has read from a key, and its buffered write.
 type entry struct {
 	key            []byte
+	part           ring.Partition // not set in txn.declared
 	isRead         bool
 	isChecked      bool          // it is in txn.checked
 	isLinearizable bool          // the key's bucket supports conditional writes
@@ -211,6 +214,8 @@ func (t *txn) Step() error {
 
 func (t *txn) failRead(err error) { t.readErr = cmp.Or(t.readErr, err) }
 
+func (t *txn) ConfirmReads() error { return t.source.ConfirmReads() }
+
 func (t *txn) IsAtomic() bool { return t.isAtomic }
 
 // Bytes counts only the values that were read, and not the buffered writes.
@@ -231,7 +236,7 @@ func (t *txn) entryOf(key []byte) *entry {
 		if t.keys == nil {
 			t.keys = map[string]*entry{}
 		}
-		k = &entry{key: bytes.Clone(key)}
+		k = &entry{key: bytes.Clone(key), part: ring.PartitionOf(key)}
 		t.keys[string(key)] = k
 	}
 	return k
@@ -437,24 +442,6 @@ func (p *pending) report(version uint64) {
 	for _, dst := range p.reports {
 		*dst = version
 	}
-}
-
-// size returns the size of the conditions and writes, as wire.Txn.Size counts it.
-func (t *txn) size() (size int) {
-	for _, k := range t.checked {
-		size += len(k.key)
-	}
-	for _, k := range t.writes {
-		size += len(k.key) + len(k.next.Value)
-	}
-	return size
-}
-
-// fits reports whether a cluster can commit the transaction atomically.
-func (t *txn) fits() bool { return fitsCommit(len(t.checked), len(t.writes), t.size()) }
-
-func fitsCommit(checks, writes, size int) bool {
-	return max(checks, writes) <= wire.MaxTxnKeys && size <= wire.MaxTxnBytes
 }
 
 // condition returns the condition that the key is still as it was read.

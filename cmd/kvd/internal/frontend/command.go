@@ -14,7 +14,7 @@ import (
 type Command struct {
 	Options TxnOptions
 	// Keys are the declared keys, with the bucket prefix. Do may also access keys that it discovers
-	// in their partition.
+	// in their partitions, and a script may access any.
 	Keys [][]byte
 	// Do may be called several times, and must have no effect other than its writes and its reply.
 	// If it returns an error, all its writes are discarded.
@@ -36,9 +36,9 @@ type Counter interface {
 	SetSum(sum int64)
 }
 
-// Multi gives access to the individual commands of a Redis MULTI, for a cluster that cannot run
-// them as one transaction. The plan is the list of those commands. The executor first simulates
-// them, then runs them in steps, and finally calls Reply.
+// Multi gives access to the individual commands of a Redis MULTI, for a bucket or a feature level
+// without a transaction for them. The plan is the list of those commands. The executor first
+// simulates them, then runs them in steps, and finally calls Reply.
 type Multi interface {
 	// Plan returns the commands for a simulation. Their Do reserves the memory of the replies in
 	// the Meter of the MULTI, but does not keep them.
@@ -119,8 +119,17 @@ func HaveOneKey(keys [][]byte) bool {
 	return !slices.ContainsFunc(keys, func(key []byte) bool { return !bytes.Equal(key, keys[0]) })
 }
 
-// IsAtomic reports whether t commits its writes to several keys of one partition atomically.
+// IsAtomic reports whether t commits its writes to several keys atomically.
 func IsAtomic(t Txn) bool {
 	maybe, ok := t.(interface{ IsAtomic() bool })
 	return !ok || maybe.IsAtomic() // the transactions of a standalone node always do
+}
+
+// ConfirmReads returns an error if t is going to be repeated or to fail because of its reads. Those
+// of several partitions may be of different moments, and a script can loop on such a state.
+func ConfirmReads(t Txn) error {
+	if maybe, ok := t.(interface{ ConfirmReads() error }); ok {
+		return maybe.ConfirmReads()
+	}
+	return nil
 }

@@ -12,8 +12,8 @@ import (
 const StoreTimeout = 10 * time.Second
 
 // Atomicity states what a command needs across its keys. Wherever it is possible, a command runs in
-// one atomic transaction. The levels differ mainly in what happens where it is not, as for keys
-// with different hash tags in a cluster. They are ordered by decreasing strictness, so that the
+// one atomic transaction. The levels differ mainly in what happens where it is not, as in a
+// bucket that is not linearizable. They are ordered by decreasing strictness, so that the
 // zero value is the safest.
 type Atomicity uint8
 
@@ -42,6 +42,9 @@ type TxnOptions struct {
 	AllowsBlindWrite bool
 	// IsScript means that the transaction may run for a long time and access undeclared keys.
 	IsScript bool
+	// MayLeaveTag means that a script may access hash tags that it has not declared. It is set only
+	// for a command of a pipeline.
+	MayLeaveTag bool
 	// IsWatched means that the transaction depends on revisions that an earlier one has read.
 	IsWatched bool
 	// IsUnordered means that the transaction is one key of a command whose keys may be processed in
@@ -49,9 +52,6 @@ type TxnOptions struct {
 	IsUnordered bool
 	// IsSlow means that the transaction has proved too slow to block other writes while it runs.
 	IsSlow bool
-	// IsDivisible means that the transaction runs key by key if it exceeds the limits of a cluster
-	// for one atomic commit.
-	IsDivisible bool
 	// IsLinearizable means that all keys that are read must be linearizable.
 	IsLinearizable bool
 	// IgnoresValues means that the transaction reads keys only with Has.

@@ -71,6 +71,9 @@ func NewWindow(m *budget.Memory, c *cluster.Cluster) *Window {
 		BulkRead: windowSize / (2 * requests), cluster: c, created: time.Now()}
 }
 
+// Requests returns how many plain requests the whole window holds.
+func (w *Window) Requests() int { return windowSize / w.Plain }
+
 // Allowance returns how much of the window the next step may take: a quarter of what is free or,
 // with more than 64 steps in flight, 16 times an equal share of it. Requests end in batches, and
 // the first connections would otherwise take all that a batch frees, while the others ran one

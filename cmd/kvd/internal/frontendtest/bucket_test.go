@@ -2,7 +2,6 @@ package frontendtest
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -93,62 +92,13 @@ func TestCommandsSucceedWhileTheRuleChanges(t *testing.T) {
 	clients.Wait()
 }
 
-func TestMultiBeyondANativeTransactionRunsInASecondBucket(t *testing.T) {
+func TestRequestBeyondANativeTransactionIsRefusedInASecondBucket(t *testing.T) {
 	t.Parallel()
 	withSecondBucket(t, func(t *testing.T, conn *connection) {
-		const size, reads = 1 << 20, 70
-		conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size))
-		got := conn.exec(append(slices.Repeat([]string{"GETRANGE a -1 -1"}, reads), "INCR n")...).texts()
-		if want := strings.Repeat("x ", reads) + "1"; got != want {
-			t.Errorf("got %q", got)
-		}
-	})
-}
-
-func TestMultiBeyondANativeTransactionWritesALargeHash(t *testing.T) {
-	testform.Slow(t)
-	t.Parallel()
-	withSecondBucket(t, func(t *testing.T, conn *connection) {
-		const size, reads = 1 << 20, 70
-		conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size), hsetLarge("h"))
-		got := conn.exec(append(slices.Repeat([]string{"GETRANGE a -1 -1"}, reads), "HSET h new 1")...).texts()
-		if want := strings.Repeat("x ", reads) + "1"; got != want {
-			t.Errorf("got %q", got)
-		}
-		conn.expect(t, "HGET h new => 1", "HLEN h => 131")
-
-		// Each command replaces a page, and together they exceed a native transaction.
-		const writes = 50_000
-		conn.expect(t, "HSET wide "+strings.Join(series(2000, "f# "+strings.Repeat("v", 60)), " ")+" => 2000")
-		got = conn.exec(slices.Repeat([]string{"HINCRBY wide n 1"}, writes)...).texts()
-		if want := strings.Join(series(writes, "#"), " "); got != want {
-			t.Errorf("got %.200q", got)
-		}
-	})
-}
-
-func TestCommandBeyondANativeTransactionRunsInASecondBucket(t *testing.T) {
-	testform.Slow(t)
-	t.Parallel()
-	withSecondBucket(t, func(t *testing.T, conn *connection) {
-		const size, reads = 1 << 20, 60
-		conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size))
-		// The commands around it still need native transactions.
-		conn.expectPipeline(t, "SET b 1 => OK", "RENAME b c => OK", "MGET"+strings.Repeat(" a", reads)+" => [",
-			"RENAME c d => OK")
-	})
-}
-
-func TestMultiBeyondTheWorkLimitRunsInASecondBucket(t *testing.T) {
-	t.Parallel()
-	withSecondBucket(t, func(t *testing.T, conn *connection) {
-		const size, reads = 900 << 10, 160 // a list that the MULTI has written counts only as work
-		commands := append([]string{"RPUSH a x " + strings.Repeat("v", size)},
-			slices.Repeat([]string{"LINDEX a 0"}, reads)...)
-		got := conn.exec(append(commands, "INCR n")...).texts()
-		if want := "2 " + strings.Repeat("x ", reads) + "1"; got != want {
-			t.Errorf("got %q", got)
-		}
+		const size, reads, refused = 1 << 20, 70, " => ERR request or reply too large"
+		conn.expect(t, fmt.Sprintf("SETRANGE a %d x => %d", size-1, size),
+			"INCR n; "+strings.Repeat("GETRANGE a -1 -1; ", reads)+"DEL a"+refused,
+			"MGET"+strings.Repeat(" a", reads)+refused, "GET n => nil", "EXISTS a => 1")
 	})
 }
 

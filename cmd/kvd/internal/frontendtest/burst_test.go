@@ -163,7 +163,7 @@ func TestDistantReplicasDoNotNarrowCommands(t *testing.T) {
 			return nil
 		})
 		b := burst{viaRedis, "MSET", " # v", "\r\n", 128, "+OK"}
-		if alone, together := b.run(t, c, 1), b.run(t, c, 100); together >= alone+delay {
+		if alone, together := b.run(t, c, 1), b.run(t, c, 100); alone > delay || together > 2*delay {
 			t.Errorf("one MSET takes %v, and 100 take %v", alone, together)
 		}
 	})

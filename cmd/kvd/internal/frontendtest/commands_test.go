@@ -283,7 +283,7 @@ func (b *bench) observe(mayHaveChanged func(key string) bool) state {
 // prepare makes the reads that a request depends on.
 func (b *bench) prepare(c *connection, q request) request {
 	q.commands = slices.Clone(q.commands)
-	q.hasSteps = b.isCluster && b.bucket == atomicBucket
+	q.isAtomic = b.isCluster && b.bucket == atomicBucket
 	for i, cmd := range q.commands {
 		if strings.Contains(cmd.line, "$version") {
 			c.version = "1"
@@ -306,7 +306,9 @@ func (b *bench) try(start state, q request, p plan) (r response, sites []site) {
 	q = b.prepare(c, q)
 	sites = b.during(p, func() { r = c.do(q) })
 	end := b.observe(func(key string) bool {
-		return slices.ContainsFunc(sites, func(s site) bool { return s.isWrite && s.key == key })
+		return slices.ContainsFunc(sites, func(s site) bool {
+			return s.isWrite && (s.key == key || s.method == "Transact") // its site has only the first key
+		})
 	})
 	switch {
 	case !slices.Contains(b.withRewrites(start, start.afterRequest(q, r), p, sites), end):

@@ -284,6 +284,7 @@ func (t *trial) hasSucceeded() bool { return !t.response.has(unknown) && !t.resp
 func (t *trial) checkResponse() {
 	switch {
 	case t.result == "" && !t.hasSucceeded():
+		t.request.isAtomic = t.protocol == viaRedis && t.bucket == atomicBucket
 		t.possible = t.start.afterRequest(t.request, t.response)
 	case t.result == "":
 		next := t.start

@@ -117,7 +117,7 @@ func TestSweeperOnThreeNodes(t *testing.T) {
 	})
 }
 
-// A MULTI that spans hash tags is first simulated, which reads the pages one request at a time.
+// The pages of a hash are known only from its root, but must not take a request for each hash.
 func TestMultiOnManyPagesDoesNotTimeOut(t *testing.T) {
 	if testing.Short() {
 		t.Skip("writes large hashes")

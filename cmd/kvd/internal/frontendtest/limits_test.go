@@ -16,7 +16,7 @@ import (
 	"kvd/replication/wire"
 )
 
-func TestLargeCommandsOnOneHashTagRunKeyByKey(t *testing.T) {
+func TestLargeCommandsOnOneHashTagAreRefusedWhole(t *testing.T) {
 	testform.Slow(t)
 	if testing.Short() {
 		t.Skip("writes thousands of keys")
@@ -31,19 +31,21 @@ func TestLargeCommandsOnOneHashTagRunKeyByKey(t *testing.T) {
 			fmt.Fprintf(&pairs, " {t}%d v", i)
 		}
 		all, count := keys.String(), fmt.Sprint(" => ", n)
-		conn.expect(t, "MSETNX"+pairs.String()+refused,
-			"EXISTS {t}0 {t}1 => 0", "MSET"+pairs.String()+" => OK", "EXISTS"+all+count,
-			"MGET"+all+" => ["+strings.Repeat("v ", n-1)+"v]", "DEL"+all+count, "EXISTS {t}0 {t}4096 => 0",
-			"WATCH {t}0 => OK", "MSET"+pairs.String()+"; GET {t}0"+refused)
+		conn.expect(t, "MSETNX"+pairs.String()+refused, "MSET"+pairs.String()+refused,
+			"SET other v; MSET"+pairs.String()+refused, "WATCH {t}0 => OK", "MSET"+pairs.String()+"; GET {t}0"+refused,
+			"DBSIZE => 0")
+		conn.expectPipeline(t, series(n, "SET {t}# v => OK")...)
+		conn.expect(t, "SET {t}0 v => OK", "EXISTS"+all+count, "MGET"+all+" => ["+strings.Repeat("v ", n-1)+"v]",
+			"DEL"+all+refused, "EXISTS"+all+count, "FLUSHDB => OK", "DBSIZE => 0")
 
 		twice := strings.Repeat(" {t}0 {t}1", n/2)
 		conn.expect(t, "MSET {t}0 v {t}1 v => OK", "TOUCH"+twice+count, "UNLINK"+twice+" => 2")
 
 		value := strings.Repeat("v", wire.MaxTxnBytes/2)
 		large := " {t}a " + value + " {t}b " + value
-		conn.expect(t, "MSETEX 2"+large+" NX"+refused, "EXISTS {t}a {t}b => 0", "MSET"+large+" => OK",
-			"DEL {t}a {t}b => 2", "MSET"+large+"; INCR other => OK 1", "EXISTS {t}a {t}b => 2",
-			"SET {t}c "+value+"; PING; SET {t}d "+value+"; STRLEN {t}c => OK PONG OK "+fmt.Sprint(len(value)))
+		conn.expect(t, "MSETEX 2"+large+" NX"+refused, "MSET"+large+refused, "MSET"+large+"; INCR other"+refused,
+			"SET {t}c "+value+"; PING; SET {t}d "+value+refused, "DBSIZE => 0",
+			"MSET a "+value+" b "+value+" c "+value+" => OK")
 	})
 }
 
@@ -73,7 +75,7 @@ func TestMultiOfTenThousandKeysIsOneTransaction(t *testing.T) {
 	})
 }
 
-// One command may read 64 MiB. That does not limit a MULTI, or a command that needs no values.
+// One command may read 64 MiB. That does not limit a command that needs no values.
 func TestCommandsOnManyLargeValues(t *testing.T) {
 	if !isLong {
 		t.Skip("writes 70 MiB")
@@ -85,15 +87,12 @@ func TestCommandsOnManyLargeValues(t *testing.T) {
 func checkManyLargeValues(t *testing.T) {
 	conn := startCluster(t, 1, 1, noFaults).process(0).dial(viaRedis)
 	const n, size = 35, 2<<20 - 100
-	var keys string
-	var lengths []string
-	for i := range n {
-		key := fmt.Sprint(" {t}", i)
-		conn.expect(t, fmt.Sprint("SETRANGE", key, " ", size-1, " x => ", size))
-		keys, lengths = keys+key, append(lengths, "STRLEN"+key)
+	for _, name := range []string{"{t}#", "k#"} {
+		conn.expect(t, series(n, fmt.Sprint("SETRANGE ", name, " ", size-1, " x => ", size))...)
+		keys := strings.Join(series(n, name), " ")
+		conn.expect(t, "INCR n; "+strings.Join(series(n, "STRLEN "+name), "; ")+" => ERR the request reads",
+			"GET n => nil", fmt.Sprint("EXISTS ", keys, " => ", n), fmt.Sprint("DEL ", keys, " => ", n))
 	}
-	conn.expect(t, strings.Join(lengths, "; ")+" =>"+strings.Repeat(fmt.Sprint(" ", size), n),
-		fmt.Sprint("EXISTS", keys, " => ", n), fmt.Sprint("DEL", keys, " => ", n))
 }
 
 // A handler sends requests to its own node, so the invocations that wait for it must not take all of

@@ -130,8 +130,8 @@ func (s state) mixtures(next state) []state {
 type request struct {
 	commands []command
 	isMulti  bool
-	// hasSteps is set if the MULTI goes to a linearizable bucket of a cluster; see endOfStep.
-	hasSteps bool
+	// isAtomic is set if a command, or a whole MULTI, is one transaction on any keys.
+	isAtomic bool
 	// After WATCH, the transaction depends on a read of its only key that returned watched.
 	hasWatch bool
 	watched  string
@@ -168,7 +168,7 @@ func (s state) afterRequest(q request, r response) []state {
 	case r.failure == nil:
 	case r.failure.outcome == notExecuted:
 		return []state{s}
-	case q.hasOneKey(): // such a transaction is atomic
+	case q.isAtomic || q.hasOneKey(): // such a transaction is atomic
 		next := s
 		for _, c := range q.commands {
 			next.apply(c)
@@ -178,43 +178,17 @@ func (s state) afterRequest(q request, r response) []state {
 		replies = slices.Repeat([]reply{*r.failure}, len(q.commands))
 	}
 	possible := []state{s}
-	for from, to := 0, 0; from < len(q.commands); from = to {
-		to = q.endOfStep(from)
+	for i, c := range q.commands {
+		if q.isAtomic && q.isMulti && replies[i].outcome == unknown {
+			return nil // only EXEC as a whole can have an unknown outcome
+		}
 		var next []state
 		for _, before := range possible {
-			next = append(next, before.afterStep(q.commands[from:to], replies[from:to])...)
-		}
-		possible = next
-	}
-	return possible
-}
-
-// endOfStep returns the index after the commands that take effect together with the one at from.
-// Those are the adjacent commands of a MULTI on the same key.
-func (q request) endOfStep(from int) (to int) {
-	for to = from + 1; to < len(q.commands) && q.isMulti && q.hasSteps; to++ {
-		if !(request{commands: q.commands[from : to+1]}).hasOneKey() {
-			break
-		}
-	}
-	return to
-}
-
-// afterStep is after for commands that take effect together.
-func (s state) afterStep(commands []command, replies []reply) []state {
-	if len(commands) > 1 && replies[0].outcome == unknown {
-		next := s
-		for _, c := range commands {
-			next.apply(c)
-		}
-		return []state{s, next}
-	}
-
-	possible := []state{s}
-	for i, c := range commands {
-		var next []state
-		for _, before := range possible {
-			if replies[i].outcome == replies[0].outcome {
+			if q.isAtomic && replies[i].outcome == unknown {
+				applied := before
+				applied.apply(c)
+				next = append(next, before, applied)
+			} else {
 				next = append(next, before.after(c, replies[i])...)
 			}
 		}

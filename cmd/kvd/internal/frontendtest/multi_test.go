@@ -19,7 +19,8 @@ import (
 	"kvd/replication/client"
 )
 
-// These tests are about a MULTI on several hash tags, which a cluster applies in steps.
+// These tests are about a MULTI on several hash tags, which a cluster at feature level 10 applies in
+// steps. See also spanning_test.go.
 
 // multi sends commands between MULTI and EXEC.
 func (c *connection) multi(lines ...string) response {
@@ -40,7 +41,9 @@ func (r response) results() (all []string) {
 // Each pair of increments must take effect together, or not at all, also when a leader is killed.
 func TestAdjacentCommandsOfAMultiAreAtomic(t *testing.T) {
 	testform.Slow(t)
-	withPipelineRig(t, 3, func(t *testing.T, r *pipelineRig) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startHeldCluster(t, 3, noFaults)
 		r.process(0).dial(viaRedis).expect(t, "MSET {t}1 0 {t}2 0 => OK")
 		var isOver atomic.Bool
 		var clients sync.WaitGroup
@@ -74,9 +77,20 @@ func TestAdjacentCommandsOfAMultiAreAtomic(t *testing.T) {
 	})
 }
 
+func TestSeveralHashTagsAreRefusedAtTheOlderFeatureLevel(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		startHeldCluster(t, 1, noFaults).process(0).dial(viaRedis).expect(t,
+			"MSET a 1 b 2 => OK", "RENAME a c => CROSSSLOT", "MSETNX c 1 d 2 => CROSSSLOT",
+			"EVAL redis.call('del','a')redis.call('del','b') 1 a => CROSSSLOT", "INCR a; INCR b => 2 3",
+			"WATCH a b => OK", "INCR a; INCR b => CROSSSLOT", "MGET a b => [2 3]", "DEL a b c d => 2")
+	})
+}
+
 func TestAdjacentCommandsThatExceedATransactionRunOneByOne(t *testing.T) {
-	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
-		conn := r.process(0).dial(viaRedis)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		conn := startHeldCluster(t, 1, noFaults).process(0).dial(viaRedis)
 		conn.expect(t, "MSET {t}1 0 {t}2 0 => OK")
 		lines := series(6, "SET {t}# "+strings.Repeat("v", 1<<20))
 

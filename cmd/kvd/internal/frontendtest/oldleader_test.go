@@ -13,7 +13,7 @@ import (
 // startRefusingLeader returns a connection to a cluster whose only leader refuses all commands, as one of version 1.2
 // does with several keys until it has heard of feature level 10. The channel receives their requests.
 func startRefusingLeader(t *testing.T) (*connection, chan []byte) {
-	p := startCluster(t, 1, 1, noFaults).process(0)
+	p := startHeldCluster(t, 1, noFaults).process(0)
 	requests := make(chan []byte, 16)
 	p.node.HandleInvocations(func(_ context.Context, _ time.Time, payload []byte) []byte {
 		requests <- slices.Clone(payload)

@@ -9,9 +9,6 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"kvd/cmd/kvprove/simnet"
-	"kvd/replication/cluster"
 )
 
 func byNumber(a, b string) int { return number(a) - number(b) }
@@ -113,23 +110,6 @@ func TestSlowReadOfABusyHashSucceedsInAMulti(t *testing.T) {
 	})
 }
 
-func TestContendedReadDoesNotStopAMulti(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		var reads atomic.Int64
-		c := startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
-			if call.key == "atomic/busy" && reads.Add(1) > 1 { // the first read is that of the simulation
-				return &fault{err: cluster.ErrContended}
-			}
-			return nil
-		})
-		got := c.process(0).dial(viaRedis).multi("INCR a", "MGET x busy", "INCR b").results()
-		if len(got) != 3 || got[0] != "1" || !strings.Contains(got[1], "keep changing") || got[2] != "1" {
-			t.Errorf("got %q", got)
-		}
-	})
-}
-
 // The commands of a connection on one hash tag take effect in order, although they share a fetch.
 func TestPipelinedReadsOfOneHashTagKeepTheirOrder(t *testing.T) {
 	withPipelineRig(t, 3, func(t *testing.T, r *pipelineRig) {
@@ -174,8 +154,8 @@ func TestPipelinedReadsOfEveryKindAreSettled(t *testing.T) {
 func TestReadsOfSeveralHashTagsAtTheOlderFeatureLevel(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := &simCluster{t: t, holdsLevel: true, inject: noFaults, net: simnet.New(1), processes: make([]*process, 3)}
-		conn := c.bootstrap().process(0).dial(viaRedis)
+		c := startHeldCluster(t, 3, noFaults)
+		conn := c.process(0).dial(viaRedis)
 		conn.expect(t, "MSET a 1 b 2 => OK", "MGET a b => [1 2]", "GET a; GET b => 1 2", "SUNION c d => CROSSSLOT")
 		conn.expectPipeline(t, "GET a => 1", "GET b => 2")
 		time.Sleep(time.Second)

@@ -84,6 +84,11 @@ func (s *widthStore) PutEach(ctx context.Context, writes []client.Write, result 
 	s.Store.PutEach(ctx, writes, result)
 }
 
+func (s *widthStore) Transact(ctx context.Context, txn client.Txn) (client.TxnResult, error) {
+	s.record("txn", len(txn.Reads)+len(txn.Writes))
+	return s.Store.Transact(ctx, txn)
+}
+
 // numbered repeats format for the numbers 10 to 99.
 func numbered(format string) (text string) {
 	for i := 10; i < 100; i++ {
@@ -111,7 +116,7 @@ func TestCommandsShareMultiKeyRequests(t *testing.T) {
 		{viaRedis, numbered("HGET h# f\r\n"), numbered("$-1\r\n"), "vector90"},
 		// A command that is not plain runs beside those that are.
 		{viaRedis, "GET k10\r\nINCR n\r\nSET k11 1\r\nZCARD z\r\n", "$3\r\nv10\r\n:1\r\n+OK\r\n:0\r\n", "start3"},
-		{viaRedis, "MSET" + numbered(" k# w#") + "\r\n", "+OK\r\n", "put64 put26"},
+		{viaRedis, "MSET" + numbered(" k# w#") + "\r\n", "+OK\r\n", "txn90"},
 		{viaRedis, "MGET" + numbered(" k#") + "\r\n", "*90\r\n" + numbered("$3\r\nw#\r\n"), "vector90"},
 		{viaMemcached, numbered("set k# 0 0 3\r\nx#\r\n"), numbered("STORED\r\n"), batches},
 		{viaMemcached, "get" + numbered(" k#") + "\r\n", numbered("VALUE k# 0 3\r\nx#\r\n") + "END\r\n",

@@ -49,16 +49,19 @@ func TestTransfersUnderFaults(t *testing.T) {
 	t.Parallel()
 	seeds := map[bool]uint64{false: 1, true: 4}[isLong]
 	for seed := uint64(1); seed <= seeds; seed++ {
-		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { simulateTransfers(t, seed) })
-		})
+		for _, tag := range []string{"{t}", ""} {
+			t.Run(fmt.Sprintf("seed %d, tag %q", seed, tag), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) { simulateTransfers(t, seed, tag) })
+			})
+		}
 	}
 }
 
-func simulateTransfers(t *testing.T, seed uint64) {
+func simulateTransfers(t *testing.T, seed uint64, tag string) {
+	a, b := tag+"a", tag+"b"
 	n := &nemesis{rng: rand.New(rand.NewPCG(seed, 0)), usual: simnet.Faults{Jitter: 4 * time.Millisecond}}
 	n.simCluster = startCluster(t, seed, 3, n.inject)
-	n.process(0).dial(viaRedis).expect(t, "MSET {t}a 0 {t}b 0 => OK")
+	n.process(0).dial(viaRedis).expect(t, "MSET "+a+" 0 "+b+" 0 => OK")
 	var outcomes sync.Map // by receipt
 	var isOver atomic.Bool
 	var clients sync.WaitGroup
@@ -68,8 +71,11 @@ func simulateTransfers(t *testing.T, seed uint64) {
 			for i := 0; !isOver.Load(); i++ {
 				time.Sleep(time.Duration(rng.IntN(400)) * time.Millisecond)
 				if conn := n.process(rng.IntN(3)).dial(viaRedis); conn != nil {
-					receipt := fmt.Sprintf("{t}receipt-%d-%d", id, i)
-					outcomes.Store(receipt, conn.exec("DECR {t}a", "INCR {t}b", "INCR "+receipt))
+					receipt := fmt.Sprintf("%sreceipt-%d-%d", tag, id, i)
+					outcomes.Store(receipt, conn.exec("DECR "+a, "INCR "+b, "INCR "+receipt))
+					if r := conn.call("MGET " + a + " " + b); r.outcome == executed && !isBalanced(r.text) {
+						t.Errorf("read half a transfer: %s", r.text)
+					}
 					_ = conn.Close()
 				}
 			}
@@ -93,10 +99,17 @@ func simulateTransfers(t *testing.T, seed uint64) {
 			t.Errorf("%s is %s after the reply %s", receipt, got, r.texts())
 		}
 	}
-	conn.expect(t, fmt.Sprintf("MGET {t}a {t}b => [%d %d]", -total, total), fmt.Sprint("DBSIZE => ", total+2))
+	conn.expect(t, fmt.Sprintf("MGET %s %s => [%d %d]", a, b, -total, total),
+		fmt.Sprint("DBSIZE => ", total+2))
 	if acknowledged < 10 {
 		t.Errorf("only %d transfers were acknowledged", acknowledged)
 	}
+}
+
+// isBalanced reports whether the numbers in the reply to an MGET of two keys add up to 0.
+func isBalanced(reply string) bool {
+	a, b, _ := strings.Cut(strings.Trim(reply, "[]"), " ")
+	return number(a)+number(b) == 0
 }
 
 // Large commands fill the send queue to the leader, and large replies the one from it. Nothing has

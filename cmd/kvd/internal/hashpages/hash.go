@@ -35,8 +35,7 @@ var (
 		"smaller ranges", maxAllBytes>>20)
 	ErrListTooLong = fmt.Errorf("a list can hold at most %d elements", maxListLen)
 	ErrNoListPages = errors.New("a list above 1 MiB requires a linearizable bucket and feature " +
-		"level 11, and in a cluster can be copied only within its hash tag: remove elements, or " +
-		"see kvd health")
+		"level 11: remove elements, or see kvd health")
 )
 
 // Reader reads the parts of a hash; see frontend.Txn. Peek has no error result. A read that fails

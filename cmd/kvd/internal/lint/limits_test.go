@@ -60,7 +60,9 @@ var statedLimits = map[string][]string{
 		"| {count redis.maxCombinedMembers} members and {size redis.maxCombinedBytes} of all inputs",
 		"that decodes to {size rdb.maxPayloadMemory}",
 		"or script decodes | {size redis.maxWorkBytes},",
-		"can read {count wire.MaxTxnKeys} keys and {size executor.maxReadBytes}",
+		"keys that it writes | {count wire.MaxTxnKeys} each | {count wire.MaxSpanningTxnKeys} each |",
+		"written values | {size wire.MaxTxnBytes} | {size wire.MaxSpanningTxnBytes} |",
+		"or script | | {size executor.maxReadBytes} |",
 
 		"| `KEYS` and `SCAN` | {count redis.maxScriptKeys} keys",
 		"returns at least {count redis.minScriptScan},",

@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
@@ -33,7 +32,7 @@ type batch struct {
 	isTransaction bool          // reqs are the commands between MULTI and EXEC
 	watched       []watched     // the keys of WATCH, for a MULTI
 	isStale       bool          // a watched key has changed, so nothing was executed
-	err           error         // why the batch as a whole failed
+	err           error         // why the batch, or one of its parts, has failed
 
 	reads          int    // the requests that ListReads has listed
 	hasStoreFailed bool   // the reply of a request is a store failure
@@ -101,7 +100,6 @@ func (b *batch) needs() frontend.TxnOptions {
 		AllowsBlindWrite: union&loose != 0 && isSingle,
 		IsScript:         union&scripted != 0,
 		IsLinearizable:   union&linearizable != 0,
-		IsDivisible:      union&divisible != 0 && isSingle,
 		IgnoresValues:    union&valueless != 0 && isSingle,
 		HasShortReply:    isSingle && b.reqs[0].hasShortReply(),
 		Meter:            b.meter,
@@ -124,9 +122,6 @@ func (b *batch) Transact() error {
 	err := b.server.executor.Transact(b.ctx, b.needs(), b.attempt)
 	if err == script.ErrSlow {
 		err = b.finishSlowScript()
-	}
-	if err == errTooLarge { // the commands of a MULTI may succeed one by one
-		return fmt.Errorf("%w: %w", errTooLarge, frontend.ErrTooLarge)
 	}
 	return err
 }
@@ -220,14 +215,11 @@ func (b *batch) work(t frontend.Txn) error {
 		}
 
 		b.done++
-		_, isRefusal := errors.AsType[replyError](err)
 		size := max(t.Bytes(), len(b.w.Out)-b.start, int(b.call.workBytes))
 		switch isFull := size > frontend.MaxBatchBytes; {
 		case b.isTransaction && (b.w.Full || b.call.workBytes > maxWorkBytes):
 			return errTooLarge
-		case b.isTransaction && err != nil && !isRefusal:
-			// A failure of the store aborts the transaction. A command's own error, such as
-			// WRONGTYPE, fails only that command, as in Redis.
+		case b.isTransaction && err != nil && !isOwnError(err):
 			return err
 		case !b.isTransaction && isFull:
 			return nil

@@ -56,7 +56,7 @@ const (
 	maxCombinedMembers = 250_000
 	maxCombinedBytes   = 16 << 20
 
-	errTooManyMembers replyError = "ERR the sets are too large to be combined: one command can " +
+	errTooManyMembers limitError = "the sets are too large to be combined: one command can " +
 		"process 250,000 members and 16 MiB; read them with SSCAN instead"
 )
 

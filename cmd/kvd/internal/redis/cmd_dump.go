@@ -2,6 +2,7 @@ package redis
 
 import (
 	"bytes"
+	"fmt"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
@@ -177,10 +178,10 @@ func (c *call) decodePayload(payload []byte) (rdb.Value, error) {
 	case err != nil:
 		return v, refuse("ERR %v", err)
 	case !v.IsSupported():
-		return v, refuse("ERR kvd does not support the type %s", v.Type)
+		return v, limitError(fmt.Sprintf("kvd does not support the type %s", v.Type))
 	case v.IsTooLarge:
-		return v, refuse("ERR the %s is too large for RESTORE: %s; write it in parts, or load it "+
-			"with kvd import", v.Type, rdb.PayloadLimits)
+		return v, limitError(fmt.Sprintf("the %s is too large for RESTORE: %s; write it in parts, "+
+			"or load it with kvd import", v.Type, rdb.PayloadLimits))
 	}
 	return v, nil
 }

@@ -13,15 +13,13 @@ import (
 // Commands on keys of any type. command.go explains the fields and the flags of this table. In the
 // functions below, Get and Has return the version 0 for a key that does not exist.
 var keyCommands = []command{
-	{name: "del", arity: -2, keys: all, flags: writes | loose | divisible | valueless,
-		rule: canWrite, on: del},
-	{name: "unlink", arity: -2, keys: all, flags: writes | loose | divisible | valueless,
+	{name: "del", arity: -2, keys: all, flags: writes | loose | valueless, rule: canWrite, on: del},
+	{name: "unlink", arity: -2, keys: all, flags: writes | loose | valueless,
 		rule: canWrite, on: del},
 	{name: "delex", arity: -2, keys: one, flags: writes, rule: delExRule, on: delEx},
 	{name: "delifeq", arity: 3, keys: one, flags: writes, rule: canUpdate, on: delIfEqual},
-	{name: "exists", arity: -2, keys: all, flags: plain | divisible | valueless, rule: canRead,
-		on: exists},
-	{name: "touch", arity: -2, keys: all, flags: divisible | valueless, rule: canRead, on: exists},
+	{name: "exists", arity: -2, keys: all, flags: plain | valueless, rule: canRead, on: exists},
+	{name: "touch", arity: -2, keys: all, flags: valueless, rule: canRead, on: exists},
 	{name: "type", arity: 2, keys: one, rule: canRead, on: typeName},
 	{name: "memory", arity: -3, keys: keys{first: 2, last: 2, step: 1}, rule: canRead,
 		on: memoryCommand},

@@ -29,6 +29,7 @@ type multi struct {
 	// hasFailedWatch aborts EXEC, because a client that pipelines WATCH does not see its error in
 	// time and would write without the condition.
 	hasFailedWatch bool
+	hasListing     bool // KEYS, SCAN or DBSIZE is queued
 
 	hasSelect bool // a SELECT is queued, and db is the database of the commands after it
 	db        frontend.Database
@@ -124,6 +125,12 @@ func (s *session) checkQueued(r request) error {
 	if r.on == nil && r.flags&writes != 0 {
 		return refuse("ERR '%s' is not allowed inside a transaction", r.name)
 	}
+	// A listing runs after the transaction, so it would see the writes that follow it.
+	if s.multi.hasListing && r.flags&writes != 0 {
+		return refuse("ERR '%s' cannot follow KEYS, SCAN or DBSIZE inside a transaction: list the "+
+			"keys before MULTI", r.name)
+	}
+	s.multi.hasListing = s.multi.hasListing || r.flags&lists != 0
 	if s.multi.isBroken { // the command is not kept, so it needs no memory
 		return nil
 	}
@@ -252,7 +259,7 @@ func (s *session) fillIn(reqs []request, at []int) {
 			s.Out = append(s.Out, replies[from:at[i]]...)
 			from = at[i]
 			if len(s.Out) > resp.MaxBytes {
-				s.Error(string(errTooLarge))
+				s.Error(formatError(errTooLarge))
 				continue
 			}
 			if !inserted.ReserveReply(len(s.Out) - from) {

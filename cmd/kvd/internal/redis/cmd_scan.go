@@ -292,20 +292,18 @@ func flushKeys(s *session, r request) error {
 		}
 
 		at = next
-		args := [][]byte{[]byte("del")}
-		for _, key := range keys {
+		for i := range keys {
 			if !o.allDatabases {
-				key = s.db.StoredKey(key)
+				keys[i] = s.db.StoredKey(keys[i])
 			}
-			args = append(args, key)
 		}
 
 		if err == nil {
 			err = s.authorize(&r)
 		}
-		if err == nil && len(args) > 1 {
+		if err == nil && len(keys) > 0 {
 			hasBegun = true
-			err = s.deleteSilently(args)
+			err = s.deleteSilently(keys)
 		}
 		if err != nil && hasBegun { // the cause alone might read as "not executed"
 			return refuse("ERR outcome unknown: %s may have deleted only some keys, repeat it: %s",
@@ -320,12 +318,22 @@ func flushKeys(s *session, r request) error {
 	return nil
 }
 
-// deleteSilently runs a DEL command and returns its error instead of replying.
-func (s *session) deleteSilently(args [][]byte) error {
+// deleteSilently deletes keys, not necessarily at once, and returns an error instead of replying.
+func (s *session) deleteSilently(keys [][]byte) error {
 	start := len(s.Out)
 	defer func() { s.Out = s.Out[:start] }()
-	s.run(new(s.newBatch([]request{{commands["del"], args}})))
-	if reply := s.Out[start:]; reply[0] == '-' {
+
+	del := *commands["del"]
+	del.flags |= independent
+	b := s.newBatch([]request{{&del, append([][]byte{[]byte(del.name)}, keys...)}})
+	s.run(&b)
+	switch reply, half := s.Out[start:], len(keys)/2; {
+	case frontend.IsTooLarge(b.err) && half > 0:
+		if err := s.deleteSilently(keys[:half]); err != nil {
+			return err
+		}
+		return s.deleteSilently(keys[half:])
+	case reply[0] == '-':
 		return replyError(bytes.TrimSpace(reply[1:]))
 	}
 	return nil

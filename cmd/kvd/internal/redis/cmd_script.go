@@ -58,6 +58,31 @@ func (r *request) appendDatabase(db frontend.Database) {
 	r.args = append(slices.Clip(r.args), []byte{byte(db)})
 }
 
+// mayUseOtherKeys reports whether a script may access a key that is not among its KEYS.
+func (r *request) mayUseOtherKeys() bool {
+	if r.name != "eval" && r.name != "eval_ro" {
+		return false // see unknownHash
+	}
+	s, err := scripts.Add(r.args[1])
+	if err != nil {
+		return false
+	}
+
+	calls, ok := s.Calls()
+	return !ok || slices.ContainsFunc(calls, func(call script.Call) bool {
+		c := commands[call.Command]
+		switch {
+		case c == nil: // the call fails
+			return false
+		case c.name == "select" || c.name == "copy" || c.flags&lists != 0: // see request.qualify
+			return true
+		case c.keys.last < 0:
+			return !call.HasOnlyKeys
+		}
+		return call.Keys < c.keys.last
+	})
+}
+
 func unknownHash(*call) error { return errNoSuchScript }
 
 // eval runs a script as one step of its transaction. A step is kept or discarded as a whole. The
@@ -144,6 +169,9 @@ func parseEval(all [][]byte) (db frontend.Database, keys, args [][]byte, err err
 func scriptError(err error) error {
 	if e, ok := errors.AsType[script.Error](err); ok {
 		return replyError(e)
+	}
+	if e, ok := errors.AsType[script.LimitError](err); ok {
+		return limitError(e)
 	}
 	if err == script.ErrBusy {
 		return fmt.Errorf("%w: %w", client.ErrOverloaded, err)

@@ -11,9 +11,9 @@ var serverCommands = []command{
 	{name: "info", arity: -1, rule: anyUser, do: info},
 	{name: "config", arity: -2, rule: anyUser, do: config},
 	{name: "command", arity: -1, rule: anyUser, do: describeCommands},
-	{name: "scan", arity: -2, rule: scanRule, do: scan},
-	{name: "keys", arity: 2, rule: keysRule, do: listKeys},
-	{name: "dbsize", arity: 1, rule: dbsizeRule, do: countKeys},
+	{name: "scan", arity: -2, flags: lists, rule: scanRule, do: scan},
+	{name: "keys", arity: 2, flags: lists, rule: keysRule, do: listKeys},
+	{name: "dbsize", arity: 1, flags: lists, rule: dbsizeRule, do: countKeys},
 	{name: "flushdb", arity: -1, flags: writes, rule: adminOnly, do: flushKeys},
 	{name: "flushall", arity: -1, flags: writes, rule: adminOnly, do: flushKeys},
 }

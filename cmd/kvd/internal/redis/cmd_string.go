@@ -23,11 +23,11 @@ var stringCommands = []command{
 	{name: "getrange", arity: 4, keys: one, flags: plain, rule: canRead, on: getRange},
 	{name: "substr", arity: 4, keys: one, flags: plain, rule: canRead, on: getRange},
 	{name: "setrange", arity: 4, keys: one, flags: writes, rule: canUpdate, on: setRange},
-	{name: "mget", arity: -2, keys: all, flags: divisible, rule: canRead, on: mget},
-	{name: "mset", arity: -3, keys: pairs, flags: writes | divisible, rule: canWrite, on: mset},
+	{name: "mget", arity: -2, keys: all, rule: canRead, on: mget},
+	{name: "mset", arity: -3, keys: pairs, flags: writes, rule: canWrite, on: mset},
 	{name: "msetnx", arity: -3, keys: pairs, flags: writes | atomicWrite, rule: canUpdate,
 		on: msetNX},
-	{name: "msetex", arity: -4, keys: counted, flags: writes | atomicWrite | divisible,
+	{name: "msetex", arity: -4, keys: counted, flags: writes | atomicWrite,
 		rule: msetExRule, on: msetEx},
 }
 
@@ -183,8 +183,13 @@ func setRange(c *call) error {
 		return nil
 	}
 
-	if at > kv.MaxValueBytes || at+int64(len(part)) > kv.MaxValueBytes {
-		return replyError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
+	const tooLong = "string exceeds maximum allowed size (proto-max-bulk-len)"
+	const maxRedisBytes = 512 << 20
+	switch size := int64(len(part)); {
+	case at > maxRedisBytes-size:
+		return replyError("ERR " + tooLong)
+	case at > kv.MaxValueBytes-size:
+		return limitError(tooLong)
 	}
 
 	next, err := c.padded(key, s, int(at)+len(part))

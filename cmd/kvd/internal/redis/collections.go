@@ -2,6 +2,7 @@ package redis
 
 import (
 	"fmt"
+	"math"
 
 	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
@@ -27,10 +28,11 @@ func collectionError(err error) error {
 	switch err {
 	case hashpages.ErrType:
 		return errType
-	case hashpages.ErrCorrupt, hashpages.ErrTooLarge, hashpages.ErrNoPages,
-		hashpages.ErrRangeTooLarge, hashpages.ErrListTooLarge, hashpages.ErrListTooLong,
-		hashpages.ErrNoListPages, collection.ErrCorrupt:
+	case hashpages.ErrCorrupt, collection.ErrCorrupt:
 		return replyError("ERR " + err.Error())
+	case hashpages.ErrTooLarge, hashpages.ErrNoPages, hashpages.ErrRangeTooLarge,
+		hashpages.ErrListTooLarge, hashpages.ErrListTooLong, hashpages.ErrNoListPages:
+		return limitError(err.Error())
 	}
 	return err
 }
@@ -186,8 +188,11 @@ func (c *call) randomCount() (n int64, isDistinct bool, err error) {
 	if len(c.args) == 2 {
 		return 1, true, nil
 	}
-	if n, err = parseInt(c.args[2]); n < -maxRepeated {
+	switch n, err = parseInt(c.args[2]); {
+	case n < -math.MaxInt64/2: // Redis refuses it too
 		err = replyError("ERR value is out of range")
+	case n < -maxRepeated:
+		err = limitError("value is out of range")
 	}
 	return max(n, -n), n >= 0, err
 }

@@ -183,7 +183,8 @@ func TestOnlyAListNeedsTheFeatureLevelToGrowBeyondOneValue(t *testing.T) {
 		LMOVE other l LEFT LEFT => `+tooLarge+`
 		LPUSH l 0123456789 => `+tooLarge+`
 		ZADD z 2 a => :1
-		EVAL "redis.pcall('lmove', 'other', 'l', 'left', 'left') return redis.call('llen', 'other')" 0 => :1
+		EVAL "redis.pcall('lmove', 'other', 'l', 'left', 'left') return 1" 0 => `+tooLarge+`
+		LLEN other => :1
 		LLEN l => :1
 		ZCARD z => :2
 		ZREMRANGEBYRANK z 0 0 => :1`)
@@ -196,7 +197,7 @@ func TestCombiningHugeSets(t *testing.T) {
 	testform.Slow(t)
 	c := dial(t, serve(t, Options{}))
 	c.send(numberedArgs(0, 130_000, "SADD", "huge")...)
-	const tooMany = "-" + string(errTooManyMembers)
+	tooMany := "-" + formatError(errTooManyMembers)
 	story(t, c, `
 		SADD small 7 x => :2
 		SUNIONSTORE small huge huge => `+tooMany+`
@@ -287,11 +288,11 @@ func TestTransactionCannotSearchWithoutLimit(t *testing.T) {
 	for range 302 {
 		c.reply()
 	}
-	if got := c.reply(); got != "-"+string(errTooLarge) {
+	if got := c.reply(); got != "-"+formatError(errTooLarge) {
 		t.Errorf("EXEC: %.100s", got)
 	}
 	story(t, c, `
 		EVAL "redis.call('rpush', 'l', 'e') for i = 1, 300 do redis.pcall('lpos', 'l', 'e') end" 0 => -`+
-		string(errTooLarge)+`
+		formatError(errTooLarge)+`
 		LLEN l => :512`)
 }

@@ -101,8 +101,8 @@ const (
 	// buffered commands leave their changes in call.opened, which encodes and writes them later;
 	// see opened.go.
 	buffered
-	// divisible commands run key by key if they are too large for one transaction of a cluster.
-	divisible
+	// independent commands are internal ones whose keys need no common transaction.
+	independent
 	// linearizable commands require a linearizable bucket.
 	linearizable
 	// unqueued commands are executed immediately, even after MULTI.
@@ -122,6 +122,8 @@ const (
 	isolated
 	// returning commands write, and reply with stored values.
 	returning
+	// lists marks the commands that visit the keys of a database, outside any transaction.
+	lists
 )
 
 // keys locates the key arguments of a command: every step-th argument from first to last. A

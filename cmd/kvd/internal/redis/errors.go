@@ -22,6 +22,20 @@ type replyError string
 
 func (e replyError) Error() string { return string(e) }
 
+// limitError refuses a command that Redis would execute, because of one of kvd's own limits. The
+// client has not allowed for that, so it fails the whole MULTI or script, whose other commands
+// might otherwise delete the data that this one was meant to replace. Its reply has the code ERR.
+type limitError string
+
+func (e limitError) Error() string { return string(e) }
+
+// isOwnError reports whether err fails only its command, as WRONGTYPE does in Redis. Any other
+// error fails the MULTI or the script.
+func isOwnError(err error) bool {
+	_, ok := errors.AsType[replyError](err)
+	return ok
+}
+
 // maxQuotedBytes is the most that an error repeats of one argument, as in Redis.
 const maxQuotedBytes = 128
 
@@ -66,7 +80,7 @@ const (
 var transactionLimits = fmt.Sprintf("the limits are %d MiB of replies or values, and %d MiB of "+
 	"data to search or decode", resp.MaxBytes>>20, maxWorkBytes>>20)
 
-var errTooLarge = replyError("ERR request or reply too large: send or request less data; " +
+var errTooLarge = limitError("request or reply too large: send or request less data; " +
 	transactionLimits)
 
 // The error codes after which clients retry a command. They are sent only if nothing was executed.
@@ -100,8 +114,8 @@ var codes = []struct {
 
 // isStoreFailure reports whether an error is not the fault of the command.
 func isStoreFailure(err error) bool {
-	_, isRefusal := errors.AsType[replyError](err)
-	return err != nil && !isRefusal && !errors.Is(err, client.ErrNotLinearizable)
+	_, isLimit := errors.AsType[limitError](err)
+	return err != nil && !isOwnError(err) && !isLimit && !errors.Is(err, client.ErrNotLinearizable)
 }
 
 // codeOf returns the error code for a failure of the store after which nothing was written.
@@ -144,7 +158,7 @@ func formatError(err error) string {
 		return string(e)
 	}
 	if _, ok := errors.AsType[*kv.BatchSizeError](err); ok {
-		return string(errTooLarge)
+		return formatError(errTooLarge)
 	}
 	if errors.Is(err, frontend.ErrTooLarge) {
 		return "ERR " + messageOf(err) + "; " + transactionLimits

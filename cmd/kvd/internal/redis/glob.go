@@ -13,9 +13,9 @@ const (
 	maxSearchedBytes = 1 << 10
 	maxMatchSteps    = 64 << 20 // of one command; a step examines one byte of the pattern
 
-	errLongPattern replyError = "ERR the pattern is too long: the limit is 1,024 bytes from its " +
+	errLongPattern limitError = "the pattern is too long: the limit is 1,024 bytes from its " +
 		"first * or [ on"
-	errSlowPattern replyError = "ERR the pattern is too slow for these names: the limit is 64 " +
+	errSlowPattern limitError = "the pattern is too slow for these names: the limit is 64 " +
 		"million comparisons; use a shorter pattern or a smaller COUNT"
 )
 

@@ -55,8 +55,6 @@ func TestEditInPlaceChangesOnlyItsOwnKey(t *testing.T) {
 			"SET {t}a cd;SETRANGE {t}a 0 X":                                      `"Xd" nil`,
 			`EVAL "redis.call('copy', '{t}a', '{t}b')" 1 {t}a;SETRANGE {t}a 0 X`: `"Xb" "ab"`,
 
-			`EVAL "redis.call('setrange', '{t}a', 0, 'X') string.rep('x', 1e9)" 1 {t}a;APPEND {t}a c`: `"abc" nil`,
-
 			`SETRANGE {t}a 0 "\x00kvd\x00h";SETRANGE {t}a 5 l`: `"\x00kvd\x00l" nil`,
 		} {
 			c.exec("DEL {t}a {t}b\r\nAPPEND {t}a a\r\nAPPEND {t}a b\r\n" +

@@ -59,7 +59,8 @@ func (p *part) command() frontend.Command {
 
 	// Remote lets the command run at the partition leader. WATCH, the only command with the option
 	// IsLinearizable, records its result in the session, so it must run on this node.
-	if !c.Options.IsLinearizable {
+	isScattered := r.flags&independent != 0 && !frontend.HaveOneTag(c.Keys)
+	if !c.Options.IsLinearizable && !isScattered {
 		c.Remote = &p.batch
 	}
 	if r.add != nil {
@@ -141,7 +142,9 @@ func (b *batch) Command(i int) frontend.Command {
 		p.start = b.start
 		p.meter = b.meter
 	}
-	return p.command()
+	c := p.command()
+	c.Options.MayLeaveTag = c.Options.IsScript && len(b.reqs) > 1 && b.reqs[i].mayUseOtherKeys()
+	return c
 }
 
 // Complete implements frontend.Batch.
@@ -158,6 +161,7 @@ func (b *batch) Complete(errs []error) (replyBytes int) {
 		p := b.parts.all[i]
 		if err != nil {
 			p.Fail(err)
+			b.err = err
 		}
 		b.w.Out = append(b.w.Out, p.writer.Out...)
 		p.writer.Out = frontend.Recycle(p.writer.Out) // its reservation now covers the copy

@@ -361,13 +361,13 @@ func testTogether(t *testing.T, d *Server) {
 		EXEC => *[+OK]
 		DEL k => :1
 		MULTI => +OK
-		DBSIZE => +QUEUED
 		SET k 1 => +QUEUED
+		DBSIZE => +QUEUED
 		CLIENT GETNAME => +QUEUED
 		CLIENT KILL => +QUEUED
 		SCAN 0 => +QUEUED
 		GET k => +QUEUED
-		EXEC => *[:1 +OK nil -ERR unknown subcommand 'KILL'. Try CLIENT HELP. *["0" *["k"]] "1"]
+		EXEC => *[+OK :1 nil -ERR unknown subcommand 'KILL'. Try CLIENT HELP. *["0" *["k"]] "1"]
 		MULTI => +OK
 		FLUSHALL => -ERR 'flushall' is not allowed inside a transaction
 		EXEC => -EXECABORT Transaction discarded because of previous errors.`)
@@ -551,7 +551,7 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 	slow.Send(strings.Repeat("GET large\r\n", 100)) // 400 MB of replies that are never read
 	story(t, c, `
 		GET k => nil
-		MGET`+strings.Repeat(" large", 20)+` => -`+string(errTooLarge)+`
+		MGET`+strings.Repeat(" large", 20)+` => -`+formatError(errTooLarge)+`
 		PING => +PONG`)
 }
 
@@ -602,7 +602,7 @@ func TestExecReplyIsBounded(t *testing.T) {
 	s := d.open(connOf(t, d)).(*session)
 	s.Out = make([]byte, resp.MaxBytes+1)
 	s.fillIn([]request{{command: commands["command"], args: [][]byte{[]byte("command")}}}, []int{len(s.Out)})
-	if said := string(s.Out[resp.MaxBytes+1:]); said != "-"+string(errTooLarge)+"\r\n" {
+	if said := string(s.Out[resp.MaxBytes+1:]); said != "-"+formatError(errTooLarge)+"\r\n" {
 		t.Errorf("%.100q", said)
 	}
 }

@@ -100,10 +100,10 @@ func TestOnlyAScriptsOwnErrorKeepsItsWrites(t *testing.T) {
 			EVAL "`+ownError+`" 1 k kept => `+failed(ownError, "ERR user_script:1: stop")+`
 			EVAL "`+tooLarge+`" 1 k lost => `+exceeded+`
 			MULTI => +OK
-			EVAL "`+tooLarge+`" 1 k lost => +QUEUED
 			APPEND k ! => +QUEUED
-			EXEC => *[`+exceeded+` :5]
-			GET k => "kept!"`)
+			EVAL "`+tooLarge+`" 1 k lost => +QUEUED
+			EXEC => `+exceeded+`
+			GET k => "kept"`)
 	})
 }
 
@@ -135,16 +135,60 @@ func TestRepeatedEvalshaDoesNotInflateTheRequestToTheLeader(t *testing.T) {
 	}
 }
 
-func TestScriptWithKeysOfTwoPartitionsWritesNothing(t *testing.T) {
+func TestScriptUsesUndeclaredKeysOfAnyPartition(t *testing.T) {
 	eachStore(t, func(t *testing.T, d *Server) {
-		c := dial(t, d)
-		reply := c.do(`EVAL "redis.call('set', KEYS[1], 1) pcall(redis.call, 'set', 'b', 1) return 1" 1 a`)
-		if d.o.Node != nil {
-			story(t, c, "EXISTS a b => :2")
-		} else if story(t, c, "EXISTS a b => :0"); !strings.HasPrefix(reply, "-CROSSSLOT ") {
-			t.Error(reply)
-		}
+		story(t, dial(t, d), `
+			EVAL "redis.call('set', KEYS[1], 1) return redis.call('incr', 'b')" 1 a => :1
+			EVAL "return redis.call('incr', 'b')" 1 a => :2
+			EVAL "return redis.call('incr', 'a') + redis.call('incr', 'b')" 0 => :5
+			MGET a b => *["2" "3"]`)
 	})
+}
+
+func TestScriptsThatKeepToTheirKeysAreRecognized(t *testing.T) {
+	for want, texts := range map[bool][]string{
+		false: {
+			"return 1",
+			"local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.pcall('expire', KEYS[1], ARGV[1]) end",
+			"#!lua\nlocal key, n = KEYS[1], ARGV[1] redis.log(1, key) return server.call('set', key, n)",
+			"for i, key in ipairs(KEYS) do redis.call('del', key) end return #KEYS",
+			"local function f() return redis.call('time'), redis.call('mget', unpack(KEYS)) end return f()",
+			"redis.call('lmove', KEYS[1], KEYS[2], 'left', 'left') redis.call('lpush', KEYS[1], unpack(ARGV))",
+		},
+		true: {
+			"redis.call('get', 'k')",
+			"redis.call('get', ARGV[1])",
+			"redis.call('get', KEYS[1] .. 'x')",
+			"redis.call('del', KEYS[1], 'k')",
+			"redis.call('lmove', KEYS[1], 'k', 'left', 'left')",
+			"redis.call('copy', KEYS[1], KEYS[2], 'db', 1)",
+			"redis.call('select', 1) redis.call('get', KEYS[1])",
+			"redis.call(ARGV[1], KEYS[1])",
+			"redis.call(unpack(ARGV))",
+			"local key = KEYS[1] key = key .. 'x' redis.call('get', key)",
+			"local key = KEYS[1] local function f(key) redis.call('get', key) end f('k')",
+			"local other, key = unpack(ARGV) redis.call('get', key)",
+			"for key in ipairs(KEYS) do redis.call('get', key) end",
+			"local function ipairs() return pairs(ARGV) end for _, k in ipairs(KEYS) do redis.call('get', k) end",
+			"KEYS[1] = 'k' redis.call('get', KEYS[1])",
+			"table.insert(KEYS, 1, 'k') redis.call('get', KEYS[1])",
+			"local _, t = ipairs(KEYS) t[1] = 'k' redis.call('get', KEYS[1])",
+			"local KEYS = ARGV redis.call('get', KEYS[1])",
+			"local call = redis.call call('get', 'k')",
+			"pcall(redis.call, 'get', 'k')",
+			"redis[ARGV[1]]('get', 'k')",
+			"_G.redis.call('get', 'k')",
+			"loadstring(ARGV[1])()",
+			"return {f = function() while not redis.call('get', 'k') do end end}",
+		},
+	} {
+		for _, text := range texts {
+			r := request{commands["eval"], [][]byte{[]byte("eval"), []byte(text)}}
+			if got := r.mayUseOtherKeys(); got != want {
+				t.Errorf("%s: may use other keys: %v", text, got)
+			}
+		}
+	}
 }
 
 // Slow scripts run outside the lock of a standalone node, among quick ones that hold it.

@@ -3,7 +3,6 @@ package redis
 import (
 	"bytes"
 	"cmp"
-	"errors"
 	"slices"
 	"strconv"
 
@@ -117,9 +116,7 @@ func (h *scriptHost) Call(args [][]byte, isResp3 bool, memory script.Memory) ([]
 	}
 
 	err = cmp.Or(meter.Err(), h.txn.failure, err)
-	_, isRefusal := errors.AsType[replyError](err)
-	// A replyError is the command's own fault. After a write, it aborts too; see scriptTxn.
-	mustAbort := !isRefusal || h.txn.hasWritten || err == errTooLarge
+	mustAbort := !isOwnError(err) || h.txn.hasWritten // see scriptTxn
 	switch {
 	case h.reply.Full:
 		return nil, errTooLarge
@@ -242,3 +239,6 @@ func (h *scriptHost) Allows(args [][]byte) (isAllowed, isValid bool) {
 	r, err := h.parse(args)
 	return err == nil && h.authorize(&r) == nil, r.command != nil
 }
+
+// Confirm implements script.Host.
+func (h *scriptHost) Confirm() error { return frontend.ConfirmReads(h.outer.Txn) }

@@ -27,8 +27,7 @@ const (
 
 	errScriptListing replyError = "ERR KEYS and SCAN are not allowed from a script in this " +
 		"database: " + onePartitionAdvice
-	// errScriptKeys aborts the script, like its other limits.
-	errScriptKeys script.Error = "ERR a script can list at most 100,000 keys: use a pattern with " +
+	errScriptKeys limitError = "a script can list at most 100,000 keys: use a pattern with " +
 		"a longer literal prefix, or use SCAN outside of a script; nothing was written"
 )
 

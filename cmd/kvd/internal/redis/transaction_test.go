@@ -239,3 +239,39 @@ func TestPipelineStopsAfterASlowFailure(t *testing.T) {
 		story(t, c, `INCR n => :1`)
 	})
 }
+
+// A listing runs after the transaction, which gives another result only if a write follows it.
+func TestWriteAfterAListingAbortsTheTransaction(t *testing.T) {
+	eachStore(t, func(t *testing.T, d *Server) {
+		c := dial(t, d)
+		story(t, c, "SET k v => +OK")
+		for _, listing := range []string{"KEYS *", "SCAN 0", "DBSIZE"} {
+			for _, write := range []string{"DEL k", `EVAL "return redis.call('del', 'k')" 0`} {
+				wantPrefix(t, listing, c.transaction("SET other v", listing, "GET k", write), "-EXECABORT")
+			}
+		}
+		if got := c.transaction("RENAME k l", "KEYS *", "GET l", "DBSIZE"); got != `*[+OK *["l"] "v" :1]` {
+			t.Errorf("got %s", got)
+		}
+	})
+}
+
+// Redis executes all of these, so a client does not expect the rest of its transaction to run alone.
+func TestLimitInsideATransactionWritesNothing(t *testing.T) {
+	eachStore(t, func(t *testing.T, d *Server) {
+		c := dial(t, d)
+		story(t, c, "SET data v => +OK\nSADD set a => :1")
+		for command, want := range map[string]string{
+			"SETRANGE large 9000000 x":                        "-ERR string exceeds",
+			"SRANDMEMBER set -2000000":                        "-ERR value is out of range",
+			"SSCAN set 0 MATCH *" + strings.Repeat("a", 2000): "-ERR the pattern is too long",
+		} {
+			script := fmt.Sprintf(`EVAL "redis.call('del', 'data') redis.pcall(unpack(ARGV))" 0 %s`, command)
+			wantPrefix(t, "MULTI", c.transaction("DEL data", command), want)
+			wantPrefix(t, "script", c.do(script), want)
+			wantPrefix(t, "script in MULTI", c.transaction("DEL set", "SADD set b", script), want)
+			story(t, c, `GET data => "v"`+"\n"+`SMEMBERS set => *["a"]`)
+		}
+		wantPrefix(t, "a limit of Redis", c.transaction("DEL data", "SETRANGE large 536870912 x"), "*[:1 -ERR string")
+	})
+}

@@ -23,6 +23,19 @@ type Script struct {
 	compiled atomic.Pointer[lua.FunctionProto]
 	element  *list.Element // nil if the script is not cached; guarded by Cache.mu, like size
 	size     int64
+
+	analysis      sync.Once // see Calls
+	calls         []Call
+	hasKnownCalls bool
+}
+
+// source returns the Lua code of the script.
+func (s *Script) source() string {
+	source := string(s.Text)
+	if s.HasShebang {
+		return source[strings.IndexByte(source, '\n'):] // the newline preserves line numbers
+	}
+	return source
 }
 
 // Flags are the declarations in the first line of a script, such as "#!lua flags=no-writes".
@@ -70,7 +83,7 @@ func (c *Cache) touch(s *Script) *Script {
 // Add returns the script with the given text, and caches it without compiling it.
 func (c *Cache) Add(text []byte) (*Script, error) {
 	if len(text) > maxTextBytes {
-		return nil, Error("ERR the script is longer than 256 KiB: pass its data as arguments")
+		return nil, LimitError("the script is longer than 256 KiB: pass its data as arguments")
 	}
 
 	c.mu.Lock()
@@ -123,11 +136,7 @@ func (c *Cache) remove(s *Script) {
 
 // compile compiles a script, and removes it from the cache if it is invalid.
 func (c *Cache) compile(s *Script, meter *memory.Meter) (*lua.FunctionProto, error) {
-	source := string(s.Text)
-	if s.HasShebang {
-		source = source[strings.IndexByte(source, '\n'):] // the newline preserves line numbers
-	}
-
+	source := s.source()
 	needed, err := survey(source, sourceName)
 	if !meter.Use(needed) {
 		return nil, memory.ErrShort

@@ -6,6 +6,7 @@
 //	engine.go cache.go        the entry points and the script cache
 //	admission.go              quick, medium and slow scripts, and their queues
 //	survey.go                 the measurement of a text before it is parsed
+//	keyuse.go                 the commands of a script, and whether their keys are declared
 //	compile.go instrument.go  compilation, and the rewriting of the syntax tree
 //	instructions.go table.go  the instructions that replace those of gopher-lua; tables
 //	machine.go                one interpreter: its globals, errors and protected calls
@@ -32,8 +33,8 @@
 //
 // In a cluster, only the writes of a script are replicated. If a plain write changes one of its
 // keys, the script runs again while the leader defers such writes for up to 500 ms. A script that
-// declares no key cannot run concurrently with the rest of its pipeline, and goes to the leader
-// only after a conflict.
+// may use undeclared keys cannot run concurrently with the rest of its pipeline. One that declares
+// no key, or several hash tags, goes to a leader only after a conflict.
 //
 // On a standalone node, a script that is no longer quick starts again without the store's lock, and
 // commits only if the keys that it has read are unchanged. After a conflict, a medium script runs

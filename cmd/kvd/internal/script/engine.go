@@ -24,6 +24,9 @@ type Host interface {
 	Call(args [][]byte, isResp3 bool, memory Memory) (reply []byte, err error)
 	// Allows reports whether the user may execute a command, and whether the command is valid.
 	Allows(args [][]byte) (isAllowed, isValid bool)
+	// Confirm is called when a script that has no lock rises to a higher class. An error aborts the
+	// script, which may be busy only because it has read values that never existed together.
+	Confirm() error
 }
 
 // Memory is the memory account of a script.
@@ -67,16 +70,21 @@ type Error string
 
 func (e Error) Error() string { return string(e) }
 
+// LimitError ends a script that Redis would have run to its end. It has no error code.
+type LimitError string
+
+func (e LimitError) Error() string { return string(e) }
+
 const (
-	errTime   Error = "ERR the script has exceeded its time limit; nothing was written"
-	errKilled Error = "ERR Script killed by user with SCRIPT KILL; nothing was written"
-	errStack  Error = "ERR the script has exceeded its stack limit of 1,000 levels or 65,536 " +
+	errTime   LimitError = "the script has exceeded its time limit; nothing was written"
+	errKilled LimitError = "Script killed by user with SCRIPT KILL; nothing was written"
+	errStack  LimitError = "the script has exceeded its stack limit of 1,000 levels or 65,536 " +
 		"values; nothing was written"
 )
 
 // errMemory returns the error of a script that has exceeded Limits.Bytes.
-func (e *Engine) errMemory() Error {
-	return Error(fmt.Sprintf("ERR the script has exceeded its memory limit of %d MiB; "+
+func (e *Engine) errMemory() LimitError {
+	return LimitError(fmt.Sprintf("the script has exceeded its memory limit of %d MiB; "+
 		"nothing was written", e.limits.Bytes>>20))
 }
 

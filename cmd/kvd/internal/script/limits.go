@@ -142,6 +142,9 @@ func (m *machine) tryPromote(c class) error {
 	m.engine.admission.leave(m.admitted)
 	m.admitted = quick
 	queued := time.Now()
+	if err := m.Host.Confirm(); err != nil {
+		return err
+	}
 	if !m.engine.admission.enter(c) {
 		return ErrBusy
 	}

@@ -36,6 +36,8 @@ func (h echoHost) Call(args [][]byte, _ bool, _ Memory) ([]byte, error) {
 	return w.Out, nil
 }
 
+func (echoHost) Confirm() error { return nil }
+
 func (echoHost) Allows([][]byte) (bool, bool) { return true, true }
 
 var testLimits = Limits{Time: time.Minute, Bytes: 1 << 20}

@@ -1,0 +1,188 @@
+package executor
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"golang.org/x/sync/semaphore"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/ring"
+)
+
+// This file runs commands as spanning transactions, whose keys are in several partitions.
+//
+// The store locks the keys of such a transaction for two round trips, except those in its home. A
+// command first runs on the node of its client: it reads its declared keys in one request, if it
+// reads at all, and commits with its most used hash tag as the home (hottags.go).
+//
+// Commands that read and write a hot key would mostly conflict in that way. After a conflict, a
+// command therefore joins the leader's queue for the contended tag, as do the next ones on that
+// tag. The jobs of a queue share one transaction, whose home is the partition of the queue. Their
+// other keys are foreign. If those conflict too, the next attempt holds them.
+
+const (
+	// A bulk transaction has so many keys that it locks most partitions. Those take turns among
+	// themselves, because they would mostly abort each other, and would delay the small ones.
+	minBulkKeys = ring.Partitions
+	maxBulkTxns = 2
+)
+
+// spanningTurns admits the spanning transactions of a node. Each of their keys costs at least as
+// much as a plain request, but a transaction cannot be narrowed to fit the frontend.Window. The
+// rest of a burst therefore waits before its timeout begins.
+type spanningTurns struct{ keys, bulk *semaphore.Weighted }
+
+func newSpanningTurns(w *frontend.Window) *spanningTurns {
+	return &spanningTurns{semaphore.NewWeighted(int64(max(w.Requests(), minBulkKeys))),
+		semaphore.NewWeighted(maxBulkTxns)}
+}
+
+// of returns what a transaction with the given number of keys has to acquire.
+func (s *spanningTurns) of(keys int) (_ *semaphore.Weighted, n int64) {
+	if keys >= minBulkKeys {
+		return s.bulk, 1
+	}
+	return s.keys, int64(keys)
+}
+
+// runSpanning executes a command on several hash tags, or a script without declared keys.
+func (x *Executor) runSpanning(ctx context.Context, c *frontend.Command) error {
+	home, isContended := x.hot.use(c.Keys)
+	if isContended {
+		return x.runInQueue(ctx, c, home)
+	}
+
+	j := jobOf(c, true)
+	r := x.newRunner(j)
+	r.homeKey = home
+	if isDone, err := x.tryOnce(ctx, r, j); isDone {
+		return err
+	}
+
+	switch {
+	case r.contended != nil && !ring.IsCompanion(r.contended.key):
+		x.hot.noteConflict(r.contended.key)
+		return x.runInQueue(ctx, c, r.contended.key)
+	case r.home != nil:
+		return x.runInQueue(ctx, c, r.home.key)
+	}
+	return r.runAlone(ctx, j)
+}
+
+// tryOnce makes one attempt to execute j on this node, in its turn.
+func (x *Executor) tryOnce(ctx context.Context, r *runner, j *job) (isDone bool, _ error) {
+	if len(j.keys) > 0 {
+		turns, n := x.spanning.of(len(j.keys))
+		if err := x.awaitTurn(ctx, turns, n); err != nil {
+			return true, err
+		}
+		defer turns.Release(n)
+	}
+
+	j.done = make(chan struct{})
+	rest := r.runBatch(ctx, []*job{j})
+	return len(rest) == 0, j.err
+}
+
+// runInQueue executes a command in the queue for the hash tag of key.
+func (x *Executor) runInQueue(ctx context.Context, c *frontend.Command, key []byte) error {
+	routed := *c
+	routed.Keys = slices.Concat([][]byte{key}, c.Keys)
+	j := jobOf(&routed, true)
+	err := x.runAtomic(ctx, &routed, j)
+	if frontend.IsTooLarge(err) && j.ignoresValues { // a leader keeps the values
+		return x.runHere(ctx, j)
+	}
+	return err
+}
+
+// moveContender returns a script to its sender if it has met a conflict on an undeclared key of
+// another partition, so that it joins the queue of that key. It returns the other jobs.
+func (r *runner) moveContender(batch []*job) []*job {
+	k := r.contended
+	if k == nil || !r.isForeign(k) || ring.IsCompanion(k.key) {
+		return batch
+	}
+	check := slices.Index(r.checked, k)
+	first := slices.IndexFunc(batch, func(j *job) bool { return j.checks > check })
+	if check < 0 || first < 0 || batch[first].mode&mayMove == 0 || batch[first].invocation == nil {
+		return batch
+	}
+	batch[first].finish(movedError(k.key))
+	return slices.Concat(batch[:first], batch[first+1:])
+}
+
+// returnSpanning returns the jobs with foreign keys to their senders, after a batch has lacked the
+// quorum of some partition. That must not fail the jobs which do not need it. It returns the
+// others.
+func (r *runner) returnSpanning(batch []*job) (local []*job) {
+	isForeign := func(key []byte) bool { return ring.PartitionOf(key) != r.home.part }
+	for _, j := range batch {
+		if j.spans || slices.ContainsFunc(j.keys, isForeign) {
+			j.finish(errRunAtCoordinator)
+		} else {
+			local = append(local, j)
+		}
+	}
+	return local
+}
+
+// isForeign reports whether k is outside the home of a transaction that may span partitions.
+func (t *snapshot) isForeign(k *entry) bool {
+	return t.maySpan && t.home != nil && k.part != t.home.part
+}
+
+// coordinatingKey returns client.Txn.Home. It is nil if the transaction has not used homeKey, whose
+// partition would then take part in vain. For the jobs of a queue, the store sets the home itself.
+func (t *snapshot) coordinatingKey() []byte {
+	if t.spans && t.homeKey != nil && (t.home.isChecked || t.home.isWritten) {
+		return t.homeKey
+	}
+	return nil
+}
+
+// forgetForeign forgets the foreign keys of the last batch. Their writes do not pass through this
+// queue, so they would soon be outdated.
+func (t *snapshot) forgetForeign() {
+	switch {
+	case !t.spans:
+	case len(t.held) > 0:
+		t.forgetAll()
+	default:
+		maps.DeleteFunc(t.keys, func(_ string, k *entry) bool {
+			if t.isForeign(k) {
+				t.keptBytes -= len(k.was.Value)
+			}
+			return t.isForeign(k)
+		})
+	}
+	t.spans = false
+}
+
+// ConfirmReads implements source. Held keys need no confirmation, which would release them.
+func (t *snapshot) ConfirmReads() error {
+	if t.spans && len(t.held) == 0 && !t.isConfirmed() {
+		t.confirmReads()
+	}
+	return t.readErr
+}
+
+// confirmReads confirms the conditions in as many requests as they need. All keys were read before
+// the first of those, so they all had their states at that moment.
+func (t *snapshot) confirmReads() {
+	t.confirmGuesses() // a guess may be a state that its key has reached only later
+	for rest := t.checked; len(rest) > 0 && t.readErr == nil; {
+		var u usage
+		n := slices.IndexFunc(rest, func(k *entry) bool {
+			u.add(usage{checks: 1, bytes: len(k.key)})
+			return !u.fitsPartition()
+		})
+		if n < 0 {
+			n = len(rest)
+		}
+		t.failRead(t.read(nil, rest[:n], false))
+		rest = rest[n:]
+	}
+}
