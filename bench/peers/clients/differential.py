@@ -137,20 +137,13 @@ def templates(text):
 
 
 class Generator:
-    """Fills in templates. Keys that must be atomic share a hash tag where kvd requires one."""
+    """Fills in templates. Half of the keys have no hash tag."""
 
-    def __init__(self, seed, is_cluster, missing):
-        self.random, self.is_cluster, self.missing = random.Random(seed), is_cluster, missing
-        self.tag, self.db = "{a}", "0"
+    def __init__(self, seed, missing):
+        self.random, self.missing, self.db = random.Random(seed), missing, "0"
 
     def is_one_partition(self):
         return int(self.db) >= FIRST_ONE_PARTITION_DATABASE
-
-    def needs_tags(self):
-        return self.is_cluster and not self.is_one_partition()
-
-    def can_span_databases(self):
-        return not (self.is_cluster and self.is_one_partition())
 
     def command(self, text):
         choices = [t for t in templates(text) if t[0].lower() not in self.missing and not self.missing & set(t)]
@@ -162,7 +155,7 @@ class Generator:
         return self.command(self.random.choices(list(kinds), list(kinds.values()))[0])
 
     def key(self, name):
-        return [(self.tag if self.needs_tags() else self.random.choice(["{a}", "{b}", "", ""])) + name]
+        return [self.random.choice(["{a}", "{b}", "", ""]) + name]
 
     def word(self, word):
         pick, between = self.random.choice, self.random.randint
@@ -181,7 +174,7 @@ class Generator:
             case "anykeys":
                 return [k for _ in range(between(1, 3)) for k in self.word("anykey")]
             case "big" | "bigset" | "bigzset":
-                return [f"{self.tag if self.needs_tags() else ''}{word}{between(1, 2)}"]
+                return [f"{word}{between(1, 2)}"]
             case "member":
                 return [pick(["", "a", "a", "b", "c", "ab", "1", "-7", "007", "\0\xff"])]
             case "members":
@@ -293,7 +286,7 @@ class Run:
     """One seed. Each step goes to a random node of kvd, and all connections have the same state."""
 
     def __init__(self, seed, nodes, reference, missing, covered):
-        self.generator = Generator(seed, len(nodes) > 1, missing)
+        self.generator = Generator(seed, missing)
         self.random, self.missing, self.covered = self.generator.random, missing, covered
         self.nodes, self.reference = [Connection(n) for n in nodes], Connection(reference)
         self.node, self.position = self.nodes[0], 0
@@ -321,8 +314,7 @@ class Run:
                 node.send(*commands)
 
     def step(self):
-        g = self.generator
-        g.tag, self.node = self.random.choice(["{a}", "{b}"]), self.random.choice(self.nodes)
+        self.node = self.random.choice(self.nodes)
         kinds = {self.single: 50, self.pipeline: 10, self.other: 10, self.transaction: 10, self.watch: 4,
                  self.script: 8, self.relay: 8, self.scan: 3, self.session: 0.6, self.flush: 0.1,
                  self.bad_argument: 15, self.random_choice: 5, self.dump: 3, self.listing_script: 2,
@@ -337,14 +329,10 @@ class Run:
 
     def other(self):
         self.reference.send(["SCAN", "0", "COUNT", "1000"])  # removes expired keys, which DBSIZE would count
-        command = self.generator.command(OTHERS)
-        if command[0] != "COPY" or self.generator.can_span_databases():
-            self.compare(command)
+        self.compare(self.generator.command(OTHERS))
 
     def bad_argument(self):
         """Replaces, inserts or removes an argument after the first key."""
-        if self.generator.needs_tags():  # the argument might become a key
-            return
         command = self.generator.command(self.random.choice([SETS, SORTED_SETS, SORTED_SETS, LISTS]))
         at = self.random.randint(2, len(command))
         bad = [self.random.choice(BAD_ARGUMENTS)]
@@ -400,20 +388,16 @@ class Run:
             args = self.generator.command("2 key key pattern; 2 key key * TYPE type")
             self.compare(["EVAL", self.random.choice(LISTING_SCRIPTS), *args])
 
-    def atomic_command(self):
-        """Returns a command that a cluster can execute atomically with others of this step."""
-        g = self.generator
-        while True:
-            command = g.data_command()
-            keys = self.node.send(["COMMAND", "GETKEYS", *command])[0]
-            keys = [key for _, key in keys[1]] if keys[0] == "*" else []
-            if command[0] != "DELIFEQ" and (not g.needs_tags() or all(k.startswith(g.tag) for k in keys)):
-                return command, keys
+    def shared_command(self):
+        """Returns a command that Redis can queue."""
+        while (command := self.generator.data_command())[0] == "DELIFEQ":
+            pass
+        return command
 
     def transaction(self):
-        body = [self.atomic_command()[0] for _ in range(self.random.randint(0, 5))]
+        body = [self.shared_command() for _ in range(self.random.randint(0, 5))]
         extra = self.random.choice([[]] * 9 + [[["GET"]], [["EVAL", RELAY, "0", "PING"]]])
-        if self.random.random() < 0.1 and self.generator.can_span_databases():
+        if self.random.random() < 0.1:
             body = [["SELECT", "1"], *body, ["SELECT", self.generator.db]]
         self.compare(["MULTI"], *body, *extra, [self.random.choice(["EXEC"] * 9 + ["DISCARD"])])
 
@@ -441,12 +425,10 @@ class Run:
             "SET key value; DEL key|big; HSET key|big field value; GET key; INCR key; EXPIRE key 777777",
             SETS, LARGE_SETS, SORTED_SETS, LARGE_SORTED_SETS, LISTS]))
         self.compare(["SELECT", g.db], change, pair=self.intruders)
-        self.compare(["MULTI"], self.atomic_command()[0], ["EXEC"])
+        self.compare(["MULTI"], self.shared_command(), ["EXEC"])
 
     def script(self):
         g, script = self.generator, self.random.choice(SCRIPTS)
-        if "'select'" in script and not g.can_span_databases():
-            return
         args = g.command("2 key key value value")
         suffix = self.random.choice(["", "", "_RO"])
         if self.random.random() < 0.5:
@@ -458,7 +440,9 @@ class Run:
         self.compare(["EVALSHA" + suffix, digest, *args])
 
     def relay(self):
-        command, keys = self.atomic_command()
+        command = self.shared_command()
+        keys = self.node.send(["COMMAND", "GETKEYS", *command])[0]
+        keys = [key for _, key in keys[1]] if keys[0] == "*" and self.random.random() < 0.7 else []
         self.compare(["EVAL", RELAY, str(len(keys)), *keys, *command])
 
     def scan(self):

@@ -107,15 +107,13 @@ async function semaphores(where, addresses) {
 async function redlock(where, addresses) {
   const library = require('redlock');
   const Redlock = library.default ?? library; // version 5, or 4
-  // Its scripts use one key for each resource, without a hash tag. In a cluster, that needs one partition.
-  const db = new Set(addresses).size > 1 ? 16 : 0;
-  const [a, b, c] = addresses.map((url) => new Redlock([new Redis(`${url}/${db}`)], { retryCount: 0 }));
+  const [a, b, c] = addresses.map((url) => new Redlock([new Redis(url)], { retryCount: 0 }));
   const isFree = (resources) => b.acquire(resources, 60000).then((lock) => b.release(lock).then(() => true), () => false);
   const lock = await (await a.acquire(['account:1', 'account:2'], 30000)).extend(60000);
   const seen = [await isFree(['account:3', 'account:2']), await isFree(['account:3', 'account:4'])];
   await c.release(lock);
   seen.push(await isFree(['account:1', 'account:2']));
-  check(`redlock, two resources in database ${db}, ${where}`, seen.join() === 'false,true,true', seen);
+  check(`redlock, two resources, ${where}`, seen.join() === 'false,true,true', seen);
 }
 
 async function main() {

@@ -55,21 +55,16 @@ foreach ($a->getItems($names) as $item) {
 check('Symfony Cache, many keys', [$a->commit(), $hits($b)], [true, 60]);
 check('Symfony Cache, clear', [$b->clear(), $hits($a)], [true, 0]);
 
-// In a cluster, a script on keys without a common hash tag needs a database on one partition.
-function databaseForScripts($nodes) {
-    return count(array_unique($nodes)) > 1 ? 16 : 0;
-}
-
-function laravelRedis($node, $database) {
+function laravelRedis($node) {
     [$host, $port] = explode(':', $node);
     return new RedisManager(new Illuminate\Container\Container(), 'phpredis',
-        ['default' => compact('host', 'port', 'database')]);
+        ['default' => compact('host', 'port')]);
 }
 
 function laravelTags($where, $nodes) {
     [$a, $b] = array_map(fn ($node) => new Illuminate\Cache\Repository(
-        new Illuminate\Cache\RedisStore(laravelRedis($node, 0), 'laravel')), $nodes);
-    $redis = laravelRedis($nodes[2], 0);
+        new Illuminate\Cache\RedisStore(laravelRedis($node), 'laravel')), $nodes);
+    $redis = laravelRedis($nodes[2]);
     foreach (range(1, 60) as $i) {
         $a->tags(['people', 'artists'])->put("artist$i", $i, 600);
     }
@@ -88,8 +83,8 @@ function laravelTags($where, $nodes) {
 // Since version 10, a tag is a sorted set. This one is larger than a value of a cluster.
 function laravelLargeTag($where, $nodes) {
     [$a, $b] = array_map(fn ($node) => new Illuminate\Cache\Repository(
-        new Illuminate\Cache\RedisStore(laravelRedis($node, 0), 'laravel')), $nodes);
-    $redis = laravelRedis($nodes[2], 0);
+        new Illuminate\Cache\RedisStore(laravelRedis($node), 'laravel')), $nodes);
+    $redis = laravelRedis($nodes[2]);
     foreach (range(1, 2500) as $i) {
         $a->tags('products')->put(str_pad("product$i", 450, '-'), $i, 600);
     }
@@ -101,12 +96,11 @@ function laravelLargeTag($where, $nodes) {
 }
 
 function laravelFunnel($where, $nodes) {
-    $database = databaseForScripts($nodes); // its script uses one key for each slot
-    $enter = function ($depth) use (&$enter, $nodes, $database) {
-        return laravelRedis($nodes[$depth % 3], $database)->funnel('report')->limit(2)->block(0)
+    $enter = function ($depth) use (&$enter, $nodes) {
+        return laravelRedis($nodes[$depth % 3])->funnel('report')->limit(2)->block(0)
             ->then(fn () => $depth < 5 ? $enter($depth + 1) : 'not limited', fn () => $depth);
     };
-    check("Laravel, funnel in database $database, $where", [$enter(0), $enter(0)], [2, 2]);
+    check("Laravel, funnel, $where", [$enter(0), $enter(0)], [2, 2]);
 }
 
 function symfonyTags($where, $nodes) {
@@ -114,8 +108,7 @@ function symfonyTags($where, $nodes) {
         echo "skip Symfony Cache, tags, $where: the adapter refuses every allkeys policy\n";
         return;
     }
-    $database = databaseForScripts($nodes); // one script deletes all the items of a tag
-    $connect = fn ($node) => RedisAdapter::createConnection("redis://$node/$database");
+    $connect = fn ($node) => RedisAdapter::createConnection("redis://$node");
     [$a, $b] = array_map(fn ($node) => new RedisTagAwareAdapter($connect($node), 'tagged'), $nodes);
     $redis = $connect($nodes[2]);
     $names = array_map(fn ($i) => "k$i", range(1, 60));
@@ -125,7 +118,7 @@ function symfonyTags($where, $nodes) {
     $hits = fn () => count(array_filter([...$b->getItems($names)], fn ($item) => $item->isHit()));
     $seen = [$a->commit(), $hits(), $b->deleteItem('k1'), $hits(), $a->invalidateTags(['rare']), $hits(),
         $a->invalidateTags(['all', 'common']), $hits(), $redis->keys('*tagged*')];
-    check("Symfony Cache, tags in database $database, $where", $seen, [true, 60, true, 59, true, 40, true, 0, []]);
+    check("Symfony Cache, tags, $where", $seen, [true, 60, true, 59, true, 40, true, 0, []]);
 }
 
 function symfonyLock($where, $nodes) {
