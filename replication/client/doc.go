@@ -28,8 +28,8 @@
 //
 // A bucket is the part of a key before the first slash, and can select a different rule. A
 // last-write-wins bucket keeps only the latest value. A linearizable bucket orders all writes to a
-// key, and is required for [ClusterClient.PutIf], [ClusterClient.DeleteIf], [ClusterClient.Add] and
-// [ClusterClient.Update].
+// key, and is required for [ClusterClient.PutIf], [ClusterClient.DeleteIf], [ClusterClient.Add],
+// [ClusterClient.Update] and [ClusterClient.Transact].
 //
 // # Concurrency
 //
@@ -127,8 +127,8 @@
 //   - [ErrBadRequest]: for example, the level exceeds the number of replicas, the causal context
 //     belongs to another key or cluster, or Client.Scan was sent to a cluster. [BatchError],
 //     [ErrCrossTag], [ErrTxnTooLarge] and ErrTxnUnsupported match it.
-//   - [ErrTxnUnsupported]: the cluster has not reached the feature level of transactions. Upgrade
-//     and start all nodes.
+//   - [ErrTxnUnsupported]: the cluster has not reached the feature level that the request needs.
+//     Upgrade and start all nodes. The same holds for ErrCrossTag.
 //   - [ErrNoNumber], [ErrOverflow]: the value is not an integer, or the sum does not fit in 64
 //     bits.
 //   - [ErrIdempotencyKeyReused]: a different request has used the idempotency key.

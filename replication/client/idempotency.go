@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"strconv"
 	"time"
 
 	"kvd/lsm/budget"
@@ -26,18 +25,22 @@ import (
 // idempotentRequest is a write with an idempotency key, in the form of a transaction.
 type idempotentRequest struct {
 	// kind distinguishes the methods, whose outcomes differ for the same transaction: 't' for
-	// Transact, 'c' for a put or a delete, and 'a' for Add.
+	// Transact, 'c' for a put or a delete, 'a' for Add, and 'u' for Update.
 	kind byte
 	txn  Txn
 	// failureReads are the keys whose states are reported if a check of txn fails.
 	failureReads [][]byte
-	// compute, if not nil, returns the writes that replace those of txn, given its reads.
-	compute func(reads []KeyState) []TxnWrite
+	// compute, if not nil, returns the writes that replace those of txn, given its reads. It may
+	// change the reads, which the record then stores.
+	compute func(reads []KeyState) ([]TxnWrite, error)
 }
 
 // transactOnce is Transact with an idempotency key.
 func (c *ClusterClient) transactOnce(ctx context.Context, t Txn) (TxnResult, error) {
 	o, err := c.executeOnce(ctx, idempotentRequest{kind: 't', txn: t, failureReads: t.Reads})
+	if err == nil && o.refusal != nil {
+		return TxnResult{}, o.refusal
+	}
 	if err != nil || o.failedCheck < 0 {
 		return o.TxnResult, err
 	}
@@ -77,49 +80,75 @@ func (c *ClusterClient) changeOnce(ctx context.Context, key []byte, m wire.Chang
 		Expires: millisecondsOf(found.Expires)}}
 }
 
-// addOnce adds to the counter that t writes. A transaction cannot add, so the client computes the
-// sum. The recorded state of the counter determines the result, whether it is a sum or an error.
+// addOnce adds to the counter that t writes. The client computes the sum, because a transaction
+// cannot add below feature level 11, and clients of every version must open the same record. The
+// recorded state of the counter determines the result, whether it is a sum or an error.
 func (c *ClusterClient) addOnce(ctx context.Context, t Txn, m wire.Change) (wire.Outcome, error) {
 	write := t.Writes[0]
 	t.Reads = [][]byte{write.Key}
 	t.Writes[0].Value = fmt.Append(nil, m.By, m.Canonical) // only identifies the request
-	compute := func(reads []KeyState) []TxnWrite {
-		next := write
-		var err error
-		next.Value, err = sumOf(reads[0], m)
-		if err != nil {
-			return nil
+	compute := func(reads []KeyState) ([]TxnWrite, error) {
+		if sum, err := m.Sum(reads[0].Value, reads[0].Version > 0); err == nil {
+			return []TxnWrite{write.replacing(reads[0], sum)}, nil
 		}
-		if next.TTL == 0 && next.Expires.IsZero() {
-			next.Expires = reads[0].Expires
-		}
-		return []TxnWrite{next}
+		return nil, nil
 	}
 
 	o, err := c.executeOnce(ctx, idempotentRequest{kind: 'a', txn: t, compute: compute})
 	if err != nil {
 		return wire.Outcome{}, err
 	}
-	sum, err := sumOf(o.Reads[0], m)
+	sum, err := m.Sum(o.Reads[0].Value, o.Reads[0].Version > 0)
 	return wire.Outcome{HasValue: true, Value: sum}, err
 }
 
-// sumOf returns the value that a node would store for the addition m.
-func sumOf(counter KeyState, m wire.Change) ([]byte, error) {
-	have := int64(0)
-	if counter.Version > 0 {
-		var err error
-		have, err = strconv.ParseInt(string(counter.Value), 10, 64)
-		if err != nil || (m.Canonical && strconv.FormatInt(have, 10) != string(counter.Value)) {
-			return nil, ErrNoNumber
+// updateOnce is UpdateWith with an idempotency key.
+func (c *ClusterClient) updateOnce(ctx context.Context, key []byte,
+	change func(old []byte) ([]byte, error), options WriteOptions) (Written, error) {
+	write := TxnWrite{Key: key, TTL: options.TTL, Expires: options.Expires}
+	t := Txn{Reads: [][]byte{key}, Writes: []TxnWrite{write},
+		IdempotencyKey: options.IdempotencyKey}
+	compute := func(reads []KeyState) ([]TxnWrite, error) {
+		next, err := change(reads[0].Value)
+		w := write.replacing(reads[0], next)
+		// In place of the old value, the record tells whether the key has a new one.
+		reads[0] = KeyState{Version: 1}
+		if next == nil {
+			w, reads[0] = TxnWrite{Key: key, Delete: true}, KeyState{}
 		}
+		return []TxnWrite{w}, err
 	}
-	sum := have + m.By
-	if (sum > have) != (m.By > 0) {
-		return nil, ErrOverflow
+
+	o, err := c.executeOnce(ctx, idempotentRequest{kind: 'u', txn: t, compute: compute})
+	if failed, ok := errors.AsType[computeError](err); ok {
+		err = failed.cause
 	}
-	return strconv.AppendInt(nil, sum, 10), nil
+	if err != nil {
+		return Written{}, err
+	}
+
+	var done wire.Outcome
+	done.Node, _ = c.leaders.get(ring.PartitionOf(key))
+	if isPut := o.Reads[0].Version > 0; isPut {
+		done.Version = o.Writes[0].Version
+	}
+	return c.written(done), nil
 }
+
+// replacing returns w with a value that replaces old, whose expiry time it keeps unless w has one.
+func (w TxnWrite) replacing(old KeyState, value []byte) TxnWrite {
+	w.Value = value
+	if w.TTL == 0 && w.Expires.IsZero() {
+		w.Expires = old.Expires
+	}
+	return w
+}
+
+// computeError is an error of the caller's function. It hides its cause, which may match an error
+// after which a request is repeated.
+type computeError struct{ cause error }
+
+func (e computeError) Error() string { return e.cause.Error() }
 
 // errConflict ends an attempt that has written nothing because its reads are out of date.
 var errConflict = fmt.Errorf("%w: other clients keep changing the keys that the request reads",
@@ -150,7 +179,8 @@ func (c *ClusterClient) executeOnce(ctx context.Context, r idempotentRequest) (o
 		o, err := w.attempt(ctx, end)
 		// An attempt that has run into its own time limit is repeated, unless the error is
 		// permanent.
-		isCutShort := time.Until(end) < sender.MaxBackOff && sender.CanRetry(op, err)
+		_, isOfCaller := err.(computeError)
+		isCutShort := time.Until(end) < sender.MaxBackOff && sender.CanRetry(op, err) && !isOfCaller
 		switch {
 		case err == nil, errors.Is(err, ErrIdempotencyKeyReused):
 			return o, err
@@ -216,13 +246,13 @@ type idempotentWrite struct {
 
 // attempt returns the recorded outcome, or else executes the request. The reads come first, because
 // the record must contain them; the commit is conditional on their versions.
-func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, error) {
-	ctx, cancel := context.WithDeadline(ctx, end)
+func (w *idempotentWrite) attempt(call context.Context, end time.Time) (outcome, error) {
+	ctx, cancel := context.WithDeadline(call, end)
 	defer cancel()
 
 	n := len(w.txn.Reads)
 	// A hold delays conflicting writers; see Txn.Hold. It needs write permission on the keys that
-	// are read, which only the caller of Add is sure to have.
+	// are read, which only the callers of Add and Update are sure to have.
 	seen, err := w.c.Transact(ctx, Txn{Reads: append(w.txn.Reads[:n:n], w.record.key),
 		Hold: w.hasConflicts && w.compute != nil})
 	if n > 0 && errors.Is(err, ErrTxnTooLarge) {
@@ -243,13 +273,21 @@ func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, 
 		t.Checks = append(t.Checks, Check{key, IfVersion(seen.Reads[i].Version)})
 	}
 	if w.compute != nil {
-		t.Writes = w.compute(o.Reads)
+		left := time.Until(end)
+		if t.Writes, err = w.compute(o.Reads); err != nil {
+			return outcome{}, computeError{err}
+		}
+		ctx, cancel = context.WithTimeout(call, left) // the caller's function may be slow
+		defer cancel()
 	}
 
 	o, err = w.commit(ctx, t, o)
 	if failed, ok := errors.AsType[*CheckError](err); ok && failed.Index < len(w.txn.Checks) {
 		// One of the caller's own checks has failed. That is the outcome, so record it.
-		o, err = w.commit(ctx, Txn{}, outcome{failed.Index, failed.TxnResult})
+		o, err = w.commit(ctx, Txn{}, outcome{failedCheck: failed.Index,
+			TxnResult: failed.TxnResult})
+	} else if refusal := refusalOf(err); refusal != nil {
+		o, err = w.commit(ctx, Txn{}, outcome{failedCheck: -1, refusal: refusal})
 	}
 	// Any other failed check means that a read is out of date, or that another attempt has created
 	// the record. The next attempt reads both again.
@@ -286,6 +324,10 @@ func (w *idempotentWrite) commit(ctx context.Context, t Txn, o outcome) (outcome
 		return outcome{}, err
 	}
 
+	if n > 0 && w.record.sums > 0 {
+		t.firstSlot = len(value)
+	}
+	value = append(value, w.record.sumMasks(value)...)
 	if w.record.slots > 0 {
 		value = append(value, make([]byte, wire.VersionSlotBytes*w.record.slots)...)
 		t.Home, t.recordsVersions = w.record.key, n > 0

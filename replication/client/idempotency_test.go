@@ -28,7 +28,7 @@ func TestIdempotencyRecordFormat(t *testing.T) {
 	want := []KeyState{{Value: []byte("old"), Version: 7, Revision: 7}}
 	o, err := r.open(KeyState{Value: []byte(value)}, request)
 	if string(r.key) != key || err != nil || o.failedCheck != 0 || !reflect.DeepEqual(o.Reads, want) {
-		sealed, _ := r.seal(outcome{0, TxnResult{Reads: want}}, false)
+		sealed, _ := r.seal(outcome{TxnResult: TxnResult{Reads: want}}, false)
 		t.Errorf("%+v, %v; the record is now %+q, %+q", o, err, r.key, sealed)
 	}
 }
@@ -49,4 +49,26 @@ func FuzzIdempotencyRecord(f *testing.F) {
 			t.Errorf("%+v does not fit the request", o)
 		}
 	})
+}
+
+// A user who may read the record need not be allowed to read the counter.
+func TestRecordHidesItsSums(t *testing.T) {
+	r := &idempotentRequest{kind: 't', txn: Txn{IdempotencyKey: "once",
+		Writes: []TxnWrite{{Key: []byte("atomic/k"), Add: true, By: 1}}}}
+	txn, _ := r.txn.toWire()
+	rec := newRecord(r, wire.NewTransact(txn))
+	slots := map[string]bool{}
+	for range 2 {
+		sealed, _ := rec.seal(outcome{failedCheck: -1}, true)
+		slot := rec.sumMasks(sealed)
+		wire.RecordSum(slot, &wire.KeyState{Value: []byte("-7")})
+		slots[string(slot)] = true
+		o, err := rec.open(KeyState{Value: append(sealed, slot...), Version: 9}, r)
+		if err != nil || string(o.Writes[0].Value) != "-7" {
+			t.Errorf("%+v, %v", o, err)
+		}
+	}
+	if len(slots) != 2 {
+		t.Error("equal sums have equal slots")
+	}
 }

@@ -5,7 +5,9 @@ import (
 	"crypto/aes"
 	"crypto/cipher"
 	"crypto/sha256"
+	"crypto/sha3"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -33,6 +35,18 @@ const (
 type outcome struct {
 	failedCheck int // index of the check that was not met, or -1
 	TxnResult
+	refusal error // one of refusals, or nil
+}
+
+// refusals are the errors of an addition. Like a failed check, each is an outcome.
+var refusals = []error{ErrNoNumber, ErrOverflow}
+
+// refusalOf returns the one of refusals that err matches, or nil.
+func refusalOf(err error) error {
+	if i := slices.IndexFunc(refusals, func(r error) bool { return errors.Is(err, r) }); i >= 0 {
+		return refusals[i]
+	}
+	return nil
 }
 
 // record is the idempotency record of one request: a key that stores the outcome, so that a
@@ -43,16 +57,25 @@ type outcome struct {
 //
 //	failedCheck+1 uvarint | for each read: version, revision, expires uvarint | value field
 //
-// The value field is empty if there is no value, and otherwise has the byte 1 and the value.
+// The value field is empty if there is no value, and otherwise has the byte 1 and the value. If an
+// addition was refused, the first number is refusalCode plus its index in refusals, and ends it.
 //
-// If the request spans partitions, a slot for each write follows the ciphertext. The coordinator
+// A slot for each addition follows the ciphertext, in which the node records the sum under a mask;
+// see wire.RecordSum.
+//
+// If the request spans partitions, a slot for each write follows those. The coordinator
 // stores there the revisions of the writes outside the record's partition; see
 // wire.Txn.RecordsVersions. A standalone node of version 1.2 has records without slots.
 type record struct {
 	key    []byte
 	cipher cipher.AEAD
+	secret [sha256.Size]byte
+	sums   int // the additions
 	slots  int
 }
+
+// refusalCode is above the number of checks that a request can have.
+const refusalCode = 1 << 32
 
 // newRecord returns the record for r, whose encoding is op. The record belongs to the first written
 // key in sort order, and is in its bucket and partition. Users are granted rights on key prefixes
@@ -67,7 +90,13 @@ func newRecord(r *idempotentRequest, op *wire.Op) record {
 	block, _ := aes.NewCipher(secret[:]) // neither call can fail with this key size
 	aead, _ := cipher.NewGCMWithRandomNonce(block)
 	prefix := owner[:min(len(owner), access.MaxPrefixBytes)]
-	rec := record{key: ring.IdempotencyRecord(prefix, owner, [16]byte(id[:])), cipher: aead}
+	rec := record{key: ring.IdempotencyRecord(prefix, owner, [16]byte(id[:])), cipher: aead,
+		secret: secret}
+	for _, w := range r.txn.Writes {
+		if w.Add {
+			rec.sums++
+		}
+	}
 	if op.Txn.SpansPartitions() {
 		rec.slots = len(op.Txn.Writes)
 	}
@@ -86,7 +115,11 @@ func (r record) seal(o outcome, hasWrites bool) ([]byte, error) {
 			"fewer keys", ErrTxnTooLarge, maxRecordedBytes)
 	}
 
-	plain := binary.AppendUvarint(nil, uint64(o.failedCheck+1))
+	code := uint64(o.failedCheck + 1)
+	if o.refusal != nil {
+		code = refusalCode + uint64(slices.Index(refusals, o.refusal))
+	}
+	plain := binary.AppendUvarint(nil, code)
 	for _, s := range o.Reads {
 		plain = binary.AppendUvarint(plain, s.Version)
 		plain = binary.AppendUvarint(plain, s.Revision)
@@ -100,12 +133,22 @@ func (r record) seal(o outcome, hasWrites bool) ([]byte, error) {
 	return r.cipher.Seal(nil, nil, plain, nil), nil
 }
 
+// sumMasks returns the initial content of the slots for the sums. It depends on the ciphertext,
+// whose nonce is random, so no mask is used twice.
+func (r record) sumMasks(sealed []byte) []byte {
+	if r.sums == 0 {
+		return nil
+	}
+	return sha3.SumSHAKE256(slices.Concat(r.secret[:], sealed), wire.SumSlotBytes*r.sums)
+}
+
 // open returns the outcome of a request, given the state of its record.
 func (r record) open(stored KeyState, request *idempotentRequest) (outcome, error) {
 	end := max(len(stored.Value)-wire.VersionSlotBytes*r.slots, 0)
 	slots := stored.Value[end:]
-	plain, err := r.cipher.Open(nil, nil, stored.Value[:end], nil)
-	if err != nil {
+	sealed := stored.Value[:max(end-wire.SumSlotBytes*r.sums, 0)]
+	plain, err := r.cipher.Open(nil, nil, sealed, nil)
+	if err != nil && r.sums == 0 {
 		slots = nil
 		plain, err = r.cipher.Open(nil, nil, stored.Value, nil)
 	}
@@ -117,8 +160,18 @@ func (r record) open(stored KeyState, request *idempotentRequest) (outcome, erro
 		return outcome{}, fmt.Errorf("%w: its record is malformed", ErrIdempotencyKeyReused)
 	}
 	o.Time = commitTimeOf(stored)
-	if o.failedCheck < 0 {
-		o.Writes = writeResultsOf(stored, request.txn.Writes, slots)
+	if o.failedCheck >= 0 || o.refusal != nil {
+		return o, nil
+	}
+
+	o.Writes = writeResultsOf(stored, request.txn.Writes, slots)
+	sums, masks := stored.Value[len(sealed):], r.sumMasks(sealed)
+	for i, w := range request.txn.Writes {
+		if w.Add {
+			value, expires := wire.RecordedSum(sums, masks)
+			o.Writes[i].Value, o.Writes[i].Expires = value, timeOf(expires)
+			sums, masks = sums[wire.SumSlotBytes:], masks[wire.SumSlotBytes:]
+		}
 	}
 	return o, nil
 }
@@ -127,6 +180,9 @@ func (r record) open(stored KeyState, request *idempotentRequest) (outcome, erro
 func decodeOutcome(plain []byte, request *idempotentRequest) (o outcome, ok bool) {
 	d := fields.Decoder{Rest: plain}
 	check := d.Uvarint()
+	if i := check - refusalCode; i < uint64(len(refusals)) {
+		return outcome{failedCheck: -1, refusal: refusals[i]}, len(d.Rest) == 0
+	}
 	keys := request.txn.Reads
 	if check > 0 {
 		keys = request.failureReads
@@ -139,7 +195,7 @@ func decodeOutcome(plain []byte, request *idempotentRequest) (o outcome, ok bool
 		}
 	}
 	ok = d.Reason == "" && len(d.Rest) == 0 && check <= uint64(len(request.txn.Checks))
-	return outcome{int(check) - 1, TxnResult{Reads: statesOf(reads)}}, ok
+	return outcome{failedCheck: int(check) - 1, TxnResult: TxnResult{Reads: statesOf(reads)}}, ok
 }
 
 // writeResultsOf returns the results of the writes that were committed with a record. The record
@@ -187,6 +243,14 @@ func millisecondsOf(t time.Time) uint64 {
 		return 0
 	}
 	return uint64(t.UnixMilli())
+}
+
+// timeOf is the inverse of millisecondsOf.
+func timeOf(milliseconds uint64) time.Time {
+	if milliseconds == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(int64(min(milliseconds, wire.MaxExpires))).UTC()
 }
 
 // skipRecords returns the bound at which a scan continues instead of bound. If that lies among the

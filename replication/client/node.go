@@ -113,9 +113,10 @@ func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, conn *
 	// If the node is slow, later requests try other nodes first. This request keeps waiting,
 	// because the node may already be executing it. A write that awaits all replicas is exempt: it
 	// is slow if any one of them is. So is a watcher, which waits for changes, and for the journals
-	// of all members.
+	// of all members, and a read that waits for a hold.
 	var now time.Time
-	if op.AwaitReplicas || op.Kind == wire.KindAwait || op.Kind == wire.KindJournal {
+	if op.AwaitReplicas || op.Kind == wire.KindAwait || op.Kind == wire.KindJournal ||
+		op.Txn.WaitsForHold() {
 		now = time.Now()
 	} else {
 		now = conn.inFlight.begin(a, op.Key)

@@ -17,6 +17,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/access"
 	"kvd/replication/internal/eviction"
+	"kvd/replication/internal/hold"
 	"kvd/replication/internal/member/background"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/standalone"
@@ -89,6 +90,7 @@ type Node struct {
 	conversionWake chan struct{}       // signals the start or abort of a conversion to a cluster
 
 	background *background.Scheduler // that of the store, or of the member
+	holds      hold.Blocking         // of a standalone node
 
 	member *Member // nil on a standalone node
 	users  UsersStore

@@ -87,6 +87,10 @@ func (n *Node) checkOp(op *wire.Op) error {
 // runOp executes op and appends its response to dst. If that reports an error, runOp returns the
 // error too.
 func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
+	if err := op.CheckLevel(n.store.Level()); err != nil {
+		return op.AppendError(dst, err), err
+	}
+
 	switch op.Kind {
 	case wire.KindTransact:
 		return n.runTxn(ctx, op, dst)
@@ -119,10 +123,14 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 	return out, nil
 }
 
-// runTxn is runOp for a transaction. wire.Txn.Hold, which delays conflicting writers, has no
-// effect, because a retry costs little here.
+// runTxn is runOp for a transaction.
 func (n *Node) runTxn(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
+	turn, err := n.holds.Await(ctx, op)
+	if err != nil {
+		return op.AppendError(dst, err), err
+	}
 	result, err := n.store.Transact(ctx, op.Txn)
+	n.holds.Done(turn, op.Txn, &result, err)
 	if err != nil {
 		return op.AppendError(dst, tooLate(err)), err
 	}
@@ -148,9 +156,6 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 	// A capture records the writes to a prefix for a mirror; see package capture.
 	if op.IsCapture {
 		return n.store.AppendCapture(dst, op)
-	}
-	if err := op.CheckExpiryChange(n.store.Level()); err != nil {
-		return dst, err
 	}
 	if isOne := op.Kind != wire.KindPage && op.Kind != wire.KindBatch; isOne &&
 		n.store.IsVersioned(op.Key) {
@@ -242,6 +247,15 @@ func (n *Node) appendWritten(dst, key []byte, values []version.Sibling) []byte {
 // executeVersioned serves a request for one versioned key.
 func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte,
 	error) {
+	turn, err := n.holds.Await(ctx, op)
+	if err != nil {
+		return dst, err
+	}
+	if turn != nil {
+		defer n.holds.Done(turn, nil, nil, nil)
+		now = time.Now().UnixMilli() // a TTL counts from the end of the wait
+	}
+
 	end, err := op.EndsAt(now)
 	change, wrong := linear.ChangeOf(op, 0) // wrong is the error for an invalid request
 	if err = cmp.Or(err, wrong); err != nil {

@@ -16,7 +16,7 @@ type Change struct {
 	Do    Do
 	If    If
 	Have  []byte // IfValue: the expected value
-	At    uint64 // IfVersion: the expected version; IfRevision: the expected revision
+	At    uint64 // the expected version or revision, or the bound, which is an int64
 	Value []byte // DoPut
 	By    int64  // DoAdd
 	// Canonical makes DoAdd refuse a number with a plus sign or leading zeros, and "-0".
@@ -51,6 +51,9 @@ const (
 	// created and deleted again. A delete under this condition counts as a change even if the key
 	// is absent.
 	IfRevision If = 5
+	// IfAtLeast and IfAtMost compare a decimal integer with a bound; see number.go.
+	IfAtLeast If = 6
+	IfAtMost  If = 7
 )
 
 // Outcome is the state of a key after a KindChange request. It is returned both on success and when
@@ -115,7 +118,7 @@ func (e *NotLeaderError) Error() string {
 // appendChange appends the part of a KindChange request that follows the epoch:
 //
 //	flags u8 | do u8 | if u8 | key field
-//	| IfValue: value field; IfVersion, IfRevision: uvarint
+//	| IfValue: value field; IfVersion, IfRevision: uvarint; IfAtLeast, IfAtMost: zigzag varint
 //	| DoPut: value field; DoAdd: zigzag varint | expiry uvarint, as a write has it
 func (o *Op) appendChange(dst []byte, flags byte) []byte {
 	m := &o.Make
@@ -124,13 +127,7 @@ func (o *Op) appendChange(dst []byte, flags byte) []byte {
 	}
 
 	dst = append(dst, flags, byte(m.Do), byte(m.If))
-	dst = fields.AppendField(dst, o.Key)
-	switch m.If {
-	case IfValue:
-		dst = fields.AppendField(dst, m.Have)
-	case IfVersion, IfRevision:
-		dst = binary.AppendUvarint(dst, m.At)
-	}
+	dst = appendOperand(fields.AppendField(dst, o.Key), m.If, m.Have, m.At)
 
 	switch m.Do {
 	case DoPut:
@@ -151,17 +148,12 @@ func (d *Decoder) change(o *Op) {
 	m.Canonical = flags&opCanonical != 0
 	m.Do = Do(d.Byte())
 	m.If = If(d.Byte())
-	if m.Do > DoExpire || m.If > IfRevision || (m.Do == DoExpire && m.If == Always) {
+	if m.Do > DoExpire || (m.Do == DoExpire && m.If == Always) {
 		d.Fail("unknown change")
 	}
 
 	o.Key = d.Field()
-	switch m.If {
-	case IfValue:
-		m.Have = d.Field()
-	case IfVersion, IfRevision:
-		m.At = d.Uvarint()
-	}
+	m.Have, m.At = d.operand(m.If)
 
 	switch m.Do {
 	case DoPut:
@@ -173,6 +165,35 @@ func (d *Decoder) change(o *Op) {
 	}
 	d.expiry(o, flags)
 	o.Tombstone = false
+}
+
+// appendOperand appends the operand of a condition.
+func appendOperand(dst []byte, condition If, have []byte, at uint64) []byte {
+	switch condition {
+	case IfValue:
+		return fields.AppendField(dst, have)
+	case IfVersion, IfRevision:
+		return binary.AppendUvarint(dst, at)
+	case IfAtLeast, IfAtMost:
+		return binary.AppendVarint(dst, int64(at))
+	}
+	return dst
+}
+
+func (d *Decoder) operand(condition If) (have []byte, at uint64) {
+	switch condition {
+	case Always, IfAbsent, IfPresent:
+		// These conditions have no operand.
+	case IfValue:
+		have = d.Field()
+	case IfVersion, IfRevision:
+		at = d.Uvarint()
+	case IfAtLeast, IfAtMost:
+		at = uint64(d.varint())
+	default:
+		d.Fail("unknown condition")
+	}
+	return have, at
 }
 
 // AppendOutcome appends the response to a successful change.

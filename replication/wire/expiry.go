@@ -109,12 +109,3 @@ func (d *Decoder) expiries(dst []uint64, n int) []uint64 {
 	}
 	return dst
 }
-
-// CheckExpiryChange rejects a change of expiry at a feature level that lacks it. It does so as
-// version 1.2 would, so that a client needs only one test before it writes the value back instead.
-func (o *Op) CheckExpiryChange(level uint64) error {
-	if (o.OnlyExpiry || o.Make.Do == DoExpire) && !ring.HasNewFeatures(level) {
-		return &MessageError{Kind: o.Kind, Reason: unknownFlags}
-	}
-	return nil
-}

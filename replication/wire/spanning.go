@@ -3,6 +3,7 @@ package wire
 import (
 	"bytes"
 	"fmt"
+	"slices"
 
 	"kvd/replication/ring"
 )
@@ -60,8 +61,10 @@ func (t *Txn) checkForCluster() error {
 	if last := &t.Writes[len(t.Writes)-1]; t.RecordsVersions {
 		isAtHome := ring.PartitionOf(last.Key) == ring.PartitionOf(t.firstKey())
 		if !isAtHome || len(last.Value) < VersionSlotBytes*(len(t.Writes)-1) {
-			return txnError("the last write cannot record the versions of the others")
+			return errNoSlots
 		}
+	} else if slices.ContainsFunc(t.Writes, func(w TxnWrite) bool { return w.Slot > 0 }) {
+		return errNoSlots
 	}
 	if t.count() <= MaxTxnKeys && t.Size() <= MaxTxnBytes {
 		return nil
@@ -85,7 +88,7 @@ func (t *Txn) checkShares() error {
 		of(key, 0).reads++
 	}
 	for _, w := range t.Writes {
-		of(w.Key, len(w.Value)).writes++
+		of(w.Key, w.size()).writes++
 	}
 
 	for key := range t.Keys() {

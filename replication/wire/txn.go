@@ -16,10 +16,9 @@ type Txn struct {
 	Checks []Check
 	Reads  [][]byte
 	Writes []TxnWrite // each key at most once
-	// Hold asks the partition leader to defer other writes to the transaction's keys until the next
-	// transaction on them, or for 100 ms. A transaction that has only checks renews the hold, up to
-	// 500 ms in total. Between distant replicas, a hold lasts four round trips. A hold only reduces
-	// conflicts, and guarantees nothing.
+	// Hold makes a read wait for its turn on the keys, and defers other writes to them until the
+	// transaction that follows. It only reduces conflicts, and guarantees nothing; see
+	// package hold.
 	Hold bool
 
 	// The other fields concern transactions across the partitions of a cluster.
@@ -44,13 +43,27 @@ type Check struct {
 	At   uint64
 }
 
-// TxnWrite is a put or a delete. A delete changes the key's revision even if the key is absent.
+// TxnWrite is a put, a delete or an addition. A delete changes the key's revision even if the key
+// is absent.
 type TxnWrite struct {
 	Key, Value  []byte
 	Delete      bool
-	HidesExpiry bool   // see Op.HidesExpiry
-	TTL         uint64 // in milliseconds; if 0, Expires applies
-	Expires     uint64 // in Unix milliseconds; 0 means never
+	Add         bool // like DoAdd; see Op.UsesNumbers
+	HidesExpiry bool // see Op.HidesExpiry
+	// Slot, unless it is 0, is where the value of the last write records the result of an addition;
+	// see RecordSum.
+	Slot    uint32
+	By      int64
+	TTL     uint64 // in milliseconds; if 0, Expires applies
+	Expires uint64 // in Unix milliseconds; 0 means never
+}
+
+// size returns the size of the value, or its limit for an addition.
+func (w *TxnWrite) size() int {
+	if w.Add {
+		return maxSumBytes
+	}
+	return len(w.Value)
 }
 
 // Ends reports whether the write has a TTL or an expiry time.
@@ -74,7 +87,7 @@ type TxnResult struct {
 	Node   uint32     // the number of the partition leader
 	Now    int64      // the time by which expiry was judged, in Unix milliseconds
 	Reads  []KeyState // one for each of Txn.Reads: the state before the writes
-	Writes []KeyState // one for each of Txn.Writes: the state afterwards, without the value
+	Writes []KeyState // one for each of Txn.Writes: the state afterwards; only a sum has a value
 }
 
 // CheckError reports the first check of a transaction that was not met. Nothing was written. Reads
@@ -129,6 +142,11 @@ func (e txnError) Unwrap() error { return ErrBadRequest }
 // NewTransact returns the request that executes t.
 func NewTransact(t *Txn) *Op { return &Op{Kind: KindTransact, Key: t.firstKey(), Txn: t} }
 
+// WaitsForHold reports whether t is a read that takes a hold. t may be nil.
+func (t *Txn) WaitsForHold() bool {
+	return t != nil && t.Hold && len(t.Reads) > 0 && len(t.Writes) == 0 && t.Step == nil
+}
+
 // firstKey returns the key by which the request is routed.
 func (t *Txn) firstKey() []byte {
 	if t.Home != nil {
@@ -172,7 +190,7 @@ func (t *Txn) Size() (size int64) {
 		size += int64(len(t.Checks[i].Have))
 	}
 	for i := range t.Writes {
-		size += int64(len(t.Writes[i].Value))
+		size += int64(t.Writes[i].size())
 	}
 	return size
 }
@@ -185,9 +203,13 @@ func (t *Txn) Ends() bool {
 // CheckReadSize returns ErrTxnTooLarge if values of the given total size do not fit in a response.
 // A node must call it before it writes anything.
 func (t *Txn) CheckReadSize(size int64) error {
-	if size > t.messageSpace() {
+	space := t.messageSpace()
+	if t.Adds() {
+		space -= int64(maxSumBytes * len(t.Writes))
+	}
+	if size > space {
 		return fmt.Errorf("%w: the values that it reads exceed %d bytes; read fewer keys",
-			ErrTxnTooLarge, t.messageSpace())
+			ErrTxnTooLarge, space)
 	}
 	return nil
 }
@@ -237,6 +259,8 @@ func (t *Txn) checkSize(maxSize int64) error {
 	return nil
 }
 
+var errNoSlots = txnError("the last write cannot record the results of the others")
+
 func (t *Txn) checkWrites(maxValue int) error {
 	keys := make([][]byte, 0, 8)
 	for i := range t.Writes {
@@ -246,6 +270,12 @@ func (t *Txn) checkWrites(maxValue int) error {
 			return &kv.ValueSizeError{Bytes: len(w.Value), Max: maxValue}
 		case w.Delete && len(w.Value) > 0:
 			return txnError("the delete of " + quote(w.Key) + " cannot have a value")
+		case w.Add && (w.Delete || len(w.Value) > 0):
+			return txnError("the addition to " + quote(w.Key) + " cannot delete, or have a value")
+		case !w.Add && w.By != 0:
+			return txnError("the write of " + quote(w.Key) + " has an amount, but does not add")
+		case w.Slot > 0 && int64(w.Slot)+SumSlotBytes > int64(len(t.Writes[len(t.Writes)-1].Value)):
+			return errNoSlots
 		case w.Delete && w.Ends():
 			return &ExpiryError{"a delete cannot have a TTL or an expiry time"}
 		case max(w.TTL, w.Expires) > MaxExpires:

@@ -26,6 +26,9 @@ var (
 func TestTxnEncoding(t *testing.T) {
 	for want, op := range map[string]*Op{
 		"19 00 01 02 03 01 61 01 62 05 01 62 05 01 01 62 02 10 01 61 01 62 09 02 01 62": NewTransact(sampleTxn),
+		"19 00 00 01 06 01 61 02 00 01 50 01 61 01 00 09": NewTransact(&Txn{
+			Checks: []Check{{Key: txnA, If: IfAtLeast, At: 1}},
+			Writes: []TxnWrite{{Key: txnA, Add: true, By: -1, TTL: 9}}}),
 		"1a 00 01 01 61 01 62": {Kind: KindInvoke, Key: txnA, Value: txnB, OnlyPlan: true},
 	} {
 		got, err := DecodeOp(op.Encode())
@@ -69,6 +72,10 @@ func TestTxnLimits(t *testing.T) {
 		"too many keys":  {reads(MaxStandaloneTxnKeys + 1), ErrTxnTooLarge, ErrTxnTooLarge},
 		"many bytes": {&Txn{Checks: []Check{{Key: txnA, If: IfValue, Have: large}},
 			Writes: []TxnWrite{{Key: txnA, Value: large}}}, ErrTxnTooLarge, nil},
+		"slot beyond the value": {&Txn{Writes: []TxnWrite{{Key: []byte("{a}n"), Add: true, Slot: 1},
+			{Key: txnA, Value: make([]byte, SumSlotBytes)}}}, errNoSlots, errNoSlots},
+		"slot without a home": {&Txn{Writes: []TxnWrite{{Key: txnB, Add: true, Slot: 1},
+			{Key: txnA, Value: make([]byte, 1+SumSlotBytes)}}}, errNoSlots, nil},
 		"written twice":   {&Txn{Writes: []TxnWrite{{Key: txnA}, {Key: txnA}}}, ErrBadRequest, ErrBadRequest},
 		"expiring delete": {&Txn{Writes: []TxnWrite{{Key: txnA, Delete: true, TTL: 1}}}, ErrBadRequest, ErrBadRequest},
 	} {

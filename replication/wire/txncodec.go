@@ -13,8 +13,9 @@ import (
 //
 //	flags u8 | if txnHome: key field | if txnStep: step
 //	| n uvarint | n checks | n uvarint | n key fields | n uvarint | n writes
-//	check: if u8 | key field | IfValue: value field; IfVersion, IfRevision: uvarint
+//	check: if u8 | key field | operand, as in a KindChange
 //	write: flags u8, as in a KindWrite | key field | unless a delete: value field | expiry uvarint
+//	addition: flags u8, with txnWriteAdds | key field | by zigzag varint | slot uvarint | expiry
 //
 // A write has an expiry only if its flags include opExpires or opTTL.
 //
@@ -36,6 +37,8 @@ const (
 	txnRecordsVersions = 1 << 3 // Txn.RecordsVersions
 	txnStep            = 1 << 4 // Txn.Step
 	txnFlags           = 1<<5 - 1
+
+	txnWriteAdds = 1 << 6 // in the flags of a write
 
 	invokeOnlyRead = 1 << 0 // Op.OnlyPlan
 	invokeRemoval  = 1 << 1 // Op.IsRemoval
@@ -62,12 +65,7 @@ func (t *Txn) appendTo(dst []byte) []byte {
 	for i := range t.Checks {
 		c := &t.Checks[i]
 		dst = fields.AppendField(append(dst, byte(c.If)), c.Key)
-		switch c.If {
-		case IfValue:
-			dst = fields.AppendField(dst, c.Have)
-		case IfVersion, IfRevision:
-			dst = binary.AppendUvarint(dst, c.At)
-		}
+		dst = appendOperand(dst, c.If, c.Have, c.At)
 	}
 
 	dst = binary.AppendUvarint(dst, uint64(len(t.Reads)))
@@ -89,8 +87,11 @@ func (w *TxnWrite) appendTo(dst []byte) []byte {
 		flags = opTTL
 		end = w.TTL
 	}
-	dst = fields.AppendField(append(dst, flags|flagIf(w.Delete, opTombstone)), w.Key)
-	if !w.Delete {
+	flags |= flagIf(w.Delete, opTombstone) | flagIf(w.Add, txnWriteAdds)
+	dst = fields.AppendField(append(dst, flags), w.Key)
+	if w.Add {
+		dst = binary.AppendUvarint(binary.AppendVarint(dst, w.By), uint64(w.Slot))
+	} else if !w.Delete {
 		dst = fields.AppendField(dst, w.Value)
 	}
 	if end > 0 {
@@ -158,25 +159,22 @@ func (d *Decoder) txn() *Txn {
 
 func (d *Decoder) txnCheck() Check {
 	c := Check{If: If(d.Byte()), Key: d.Field()}
-	switch c.If {
-	case Always, IfAbsent, IfPresent:
-		// These conditions have no operand.
-	case IfValue:
-		c.Have = d.Field()
-	case IfVersion, IfRevision:
-		c.At = d.Uvarint()
-	default:
-		d.Fail("unknown condition")
-	}
+	c.Have, c.At = d.operand(c.If)
 	return c
 }
 
 func (d *Decoder) txnWrite() TxnWrite {
 	// The flags and the expiry are encoded as in an Op, so a temporary Op receives them.
 	var o Op
-	flags := d.opFlags(&o, opTombstone|opExpires|opTTL)
-	w := TxnWrite{Key: d.Field(), Delete: o.Tombstone}
-	if !w.Delete {
+	flags := d.opFlags(&o, opTombstone|opExpires|opTTL|txnWriteAdds)
+	w := TxnWrite{Key: d.Field(), Delete: o.Tombstone, Add: flags&txnWriteAdds != 0}
+	if w.Add {
+		w.By = d.varint()
+		slot := d.Uvarint()
+		if w.Slot = uint32(slot); slot > MaxMessageBytes {
+			d.Fail("invalid slot")
+		}
+	} else if !w.Delete {
 		w.Value = d.Field()
 	}
 	d.expiry(&o, flags)

@@ -3,7 +3,6 @@ package cas
 import (
 	"bytes"
 	"errors"
-	"strconv"
 
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/wire"
@@ -179,12 +178,12 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 		r.Outcome.Version = uint64(at)
 
 	case wire.DoAdd:
-		sum, err := addToCounter(old, r.Write.By, r.Write.Canonical)
+		sum, err := r.Write.Sum(old.Value, old.Exists())
 		if err != nil {
 			r.Err = err
 			return old
 		}
-		next.Value = strconv.AppendInt(nil, sum, 10)
+		next.Value = sum
 
 		hasVisibleExpiry := old.Exists() && old.VisibleExpiry(r.ShowsExpiry) != 0
 		if hasVisibleExpiry && (r.Expires == 0 || r.KeepsExpiry) {
@@ -224,25 +223,8 @@ func (r *Request) conditionHolds(old *Record) bool {
 		return r.Outcome.Version == c.At
 	case wire.IfRevision:
 		return r.Revision == c.At
+	case wire.IfAtLeast, wire.IfAtMost:
+		return c.IsWithinBound(old.Value, old.Exists())
 	}
 	return true
-}
-
-// addToCounter returns by plus the decimal integer in old. An absent key counts as 0. If canonical
-// is set, the stored text must be exactly what strconv.FormatInt produces.
-func addToCounter(old Record, by int64, canonical bool) (int64, error) {
-	have := int64(0)
-	if old.Exists() {
-		var err error
-		have, err = strconv.ParseInt(string(old.Value), 10, 64)
-		if err != nil || (canonical && strconv.FormatInt(have, 10) != string(old.Value)) {
-			return 0, wire.ErrNoNumber
-		}
-	}
-
-	sum := have + by
-	if (sum > have) != (by > 0) && by != 0 {
-		return 0, wire.ErrOverflow
-	}
-	return sum, nil
 }

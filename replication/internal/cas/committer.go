@@ -130,7 +130,8 @@ func (c *committer) isBusy() bool {
 // returns false for any other request, which the caller passes to the key's own register.
 func (c *committer) add(name []byte, r *Request) (isQueued bool) {
 	r.spansKeys = r.Txn != nil &&
-		(r.Txn.UsesCommitRecord || r.Txn.Step != nil || SpansKeys(r.Txn.Txn))
+		(r.Txn.UsesCommitRecord || r.Txn.Step != nil || SpansKeys(r.Txn.Txn) ||
+			r.Txn.WaitsForHold()) // see isReady
 	if r.spansKeys {
 		c.arrivals = append(c.arrivals, r)
 		c.isDirty = true

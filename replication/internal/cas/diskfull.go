@@ -26,8 +26,8 @@ func (r *Request) isConditional() bool {
 // txnAddsData is addsData for a transaction whose keys are locked.
 func (c *committer) txnAddsData(r *Request) bool {
 	for i := range r.Txn.Writes {
-		w := &r.Txn.Writes[i]
-		if !w.Delete && addsData(c.locks[string(w.Key)].latest(), w.Value, r.isConditional()) {
+		old, next := c.locks[string(r.Txn.Writes[i].Key)].latest(), r.Txn.Record(i)
+		if !next.Deleted && addsData(old, next.Value, r.isConditional()) {
 			return true
 		}
 	}

@@ -167,6 +167,10 @@ func (c *committer) isReady(r *Request) bool {
 		if !k.isKnown || (!r.IsRead && k.queue[0] != r) {
 			return false
 		}
+		// A read that takes a hold follows the earlier writes, which would make it outdated.
+		if t.WaitsForHold() && (k.queue[0] != r || k.isWritten) {
+			return false
+		}
 
 		// The deletion of an expired value must be chosen first. advanceLock starts it.
 		if rec.hasExpired(c.now) {

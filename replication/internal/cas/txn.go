@@ -25,6 +25,8 @@ type Txn struct {
 	// LacksIntent is a result of a Commit: the partition knows nothing of the transaction any more.
 	LacksIntent bool
 
+	resolved []Record // of the writes, if there is an addition; see Resolve
+
 	obstacle  *intent // must end before the transaction can be evaluated
 	hasWaited bool    // for an intent
 
@@ -118,19 +120,82 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 		}
 	}
 
-	return true
+	r.Err = t.Resolve(recordOf, r.ShowsExpiry)
+	return r.Err == nil
 }
 
-// write returns the record of the i-th write, with the version at, and adds it to the result.
-func (t *Txn) write(i int, at At) Record {
+// SetExpiries computes the expiry times of the writes, whose TTLs count from now.
+func (t *Txn) SetExpiries(now int64) (err error) {
+	if !t.Ends() {
+		return nil
+	}
+	t.Expiries = make([]uint64, len(t.Writes))
+	for i := range t.Writes {
+		if t.Expiries[i], err = t.Writes[i].EndsAt(now); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Resolve computes the sums of a transaction whose checks are met, and records them in their slots.
+// An addition has the same meaning as that of a single-key write. recordOf must not return an
+// expired value.
+func (t *Txn) Resolve(recordOf func(key []byte) Record, showsExpiry bool) error {
+	t.resolved = nil
+	if !t.Adds() {
+		return nil
+	}
+
+	all := make([]Record, len(t.Writes))
+	for i := range all {
+		all[i] = t.Record(i)
+	}
+	last := &all[len(all)-1]
+	isCopied := false // the request may be evaluated again
+	for i, w := range t.Writes {
+		if !w.Add {
+			continue
+		}
+		add := Request{Write: wire.Change{Do: wire.DoAdd, By: w.By}, Expires: all[i].Expires,
+			HidesExpiry: w.HidesExpiry, KeepsExpiry: w.HidesExpiry, ShowsExpiry: showsExpiry}
+		if all[i] = add.apply(recordOf(w.Key), 1, 0); add.Err != nil { // write sets the position
+			return add.Err
+		}
+		if w.Slot == 0 {
+			continue
+		}
+		if !isCopied {
+			last.Value, isCopied = bytes.Clone(last.Value), true
+		}
+		wire.RecordSum(last.Value[w.Slot:], new(all[i].State(0, false)))
+	}
+	t.resolved = all
+	return nil
+}
+
+// Record returns what the i-th write leaves, without a position. Resolve must have succeeded.
+func (t *Txn) Record(i int) Record {
+	if t.resolved != nil {
+		return t.resolved[i]
+	}
 	w := &t.Writes[i]
-	rec := Record{At: at, Version: at, Deleted: w.Delete, Value: w.Value}
+	rec := Record{Deleted: w.Delete, Value: w.Value}
 	if t.Expiries != nil {
 		rec.Expires = t.Expiries[i]
 		rec.HidesExpiry = w.HidesExpiry
 	}
+	return rec
+}
+
+// write returns the record of the i-th write, with the version at, and adds it to the result.
+func (t *Txn) write(i int, at At) Record {
+	rec := t.Record(i)
+	rec.At, rec.Version = at, at
 	state := rec.State(0, false) // a record that exists or is a tombstone needs no generation
-	state.Value = nil
+	if !t.Writes[i].Add {
+		state.Value = nil
+	}
 	t.Result.Writes = append(t.Result.Writes, state)
 	return rec
 }

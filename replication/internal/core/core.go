@@ -39,6 +39,7 @@ type Core struct {
 	modes  modeList
 
 	settledBackoff  settled.Backoff
+	settledTurns    settled.Turns
 	publishedCaches atomic.Pointer[parsedCaches] // see Caches
 
 	batch Batch // of Step

@@ -78,7 +78,9 @@ func TestHoldOutlastsDistantReadModifyWrite(t *testing.T) {
 	s.RunFor(time.Second)
 	s.MustCommit(t, sender, wire.NewTransact(&wire.Txn{Reads: [][]byte{key}, Hold: true}))
 	s.Send(leader, &wire.Op{Kind: wire.KindWrite, Key: key, Value: []byte("deferred")}, sim.Timeout, func([]byte) {})
-	s.MustCommit(t, sender, fixture.CommitWrites("holder", sim.CommitA))
+	commit := fixture.CommitWrites("holder", sim.CommitA)
+	commit.Txn.Checks = []wire.Check{{Key: key, If: wire.IfValue, Have: []byte("first")}}
+	s.MustCommit(t, sender, commit)
 	s.RunFor(time.Second)
 	s.WantValue(t, leader, sim.CommitA, "deferred")
 }

@@ -51,6 +51,7 @@ func (s *Shard) newSettledReader(catchUp env.CatchUp) *settled.Reader {
 		Caches:  func() ring.CacheBuckets { return s.caches.of(s.Env.Topology) },
 		CatchUp: catchUp,
 		Backoff: &c.settledBackoff,
+		Turns:   &c.settledTurns,
 	})
 }
 

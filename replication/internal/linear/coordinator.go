@@ -22,6 +22,7 @@ type coordinator struct {
 	try       *twophase.Try // the last one
 	isRunning bool          // it has not been ended
 	tryBegan  time.Duration
+	deferred  *cas.Txn // its Decide, while that waits for a hold
 	// isEvaluating is set while a snapshot finds out which check has failed first.
 	isEvaluating bool
 }
@@ -93,6 +94,8 @@ func (c *coordinator) endTry() {
 		return
 	}
 	c.isRunning = false
+	c.deferred = nil
+	c.leaveHolds()
 	c.mode.leaderOpOf(c.part).leader.Abandon(c.try.ID())
 	if !c.local.IsProposed {
 		c.try.Abort()
@@ -116,6 +119,11 @@ func (c *coordinator) Decide(t *cas.Txn) {
 		c.Retry(true)
 		return
 	}
+	if isWaiting, _ := c.awaitsHolds(e, l, wire.NewTransact(t.Txn)); isWaiting { // no write fails
+		c.deferred = t
+		return
+	}
+	c.deferred = nil
 	if err := setExpiries(e, t); err != nil {
 		c.Fail(err, wire.AppendOpWriteError(nil, err))
 		return
@@ -144,6 +152,9 @@ func (c *coordinator) Retry(mayWait bool) {
 // before it, or about the reads. A snapshot then decides, and may find all checks met by now.
 func (c *coordinator) Fail(err error, response []byte) {
 	e, t := c.mode.env, c.op.Txn
+	if !t.Hold {
+		c.updateHolds(e, c.plan.Home(), nil, err) // in place of the Decide
+	}
 	failed, isCheck := errors.AsType[*wire.CheckError](err)
 	if !isCheck {
 		c.respond(e, response)

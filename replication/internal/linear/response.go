@@ -24,7 +24,7 @@ func (r *casOp) fail(e *env.Env) {
 	lacksTicket := r.attempt.ID != 0 && r.attempt.At == 0 // a leader refuses such an attempt
 	mayBeApplied := r.forwardedTo != "" && r.op.Changes() && !lacksTicket
 	if r.forwardedTo != "" {
-		e.RequestDone(r.forwardedTo, -1)
+		r.requestDone(e, r.forwardedTo, -1)
 	}
 	if r.request != nil {
 		r.request.IsCanceled = true
@@ -65,7 +65,7 @@ func (r *casOp) done(e *env.Env) {
 	}
 
 	if q.Txn != nil && q.Err != cas.ErrOtherRound {
-		r.mode.leaderOpOf(r.part).holds.txnDone(e, q.Txn.Txn, q.Err == nil && !q.IsRead)
+		r.updateHolds(e, q.Txn.Txn, &q.Txn.Result, q.Err)
 	}
 
 	switch {
@@ -128,5 +128,6 @@ func (r *casOp) respond(e *env.Env, response []byte) {
 	e.End(r.id)
 	r.endForward(e)
 	r.coordinator.endTry()
+	r.leaveHolds()
 	e.Respond(r.from, response)
 }

@@ -37,7 +37,7 @@ func CheckKeys(e *env.Env, op *wire.Op) error {
 
 // setExpiries computes the expiry times of the writes of a transaction. The leader's clock
 // determines them, so a transaction with one fails while this node's clock cannot be trusted.
-func setExpiries(e *env.Env, t *cas.Txn) (err error) {
+func setExpiries(e *env.Env, t *cas.Txn) error {
 	if !t.Ends() {
 		return nil
 	}
@@ -45,11 +45,8 @@ func setExpiries(e *env.Env, t *cas.Txn) (err error) {
 	if t.Step != nil {
 		now = t.Step.Now
 	}
-	t.Expiries = make([]uint64, len(t.Writes))
-	for i := range t.Writes {
-		if t.Expiries[i], err = t.Writes[i].EndsAt(now); err != nil {
-			return err
-		}
+	if err := t.SetExpiries(now); err != nil {
+		return err
 	}
 	return e.Clocks.Fault()
 }

@@ -48,5 +48,6 @@
 //	vector.go      requests for many keys, and the reads at their leaders
 //	snapshot.go    the rounds of a snapshot, and transactions that only read
 //	hold.go        makes the leaders defer writes
+//	turns.go       transactions with wire.Txn.Hold
 //	touches.go     tells the owners of a cache which keys have been read
 package settled

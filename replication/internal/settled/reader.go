@@ -30,6 +30,7 @@ type Hooks struct {
 	Caches  func() ring.CacheBuckets
 	CatchUp env.CatchUp
 	Backoff *Backoff // shared by all shards
+	Turns   *Turns   // likewise
 }
 
 // NewReader returns the Reader of a shard.

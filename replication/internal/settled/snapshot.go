@@ -82,6 +82,7 @@ func (op *vectorOp) repeat(e *env.Env) {
 
 // Transact serves a valid transaction that only reads, on any partitions.
 func (r *Reader) Transact(from env.Origin, t *wire.Txn, deadline time.Duration) {
+	r.updateTurns(t, deadline)
 	v := &Vector{Keys: slices.Collect(t.Keys()), IsSnapshot: true, MaxBytes: cas.MaxFetchedBytes}
 	(&vectorOp{Vector: v, reader: r, from: from, deadline: deadline, txn: t}).begin(r.env)
 }

@@ -79,6 +79,7 @@ type vectorOp struct {
 	next    int       // the first key that the collection has not taken
 	pending int       // keys in the collection, or reads in flight
 	groups  [][]int32 // the keys of each read that has not begun
+	sent    int       // the reads that have begun
 	window  int       // limits the reads in flight
 
 	snapshot
@@ -133,6 +134,10 @@ func (op *vectorOp) beginRound(e *env.Env) {
 	op.roundBegan = e.Now.Since
 	op.next = 0
 	op.hasMoved = false
+	if op.takesTurns() {
+		op.beginTurns(e)
+		return
+	}
 	op.collect(e)
 }
 
@@ -256,14 +261,16 @@ func (op *vectorOp) read(e *env.Env) {
 	if op.Bytes > op.MaxBytes {
 		op.groups = nil
 	}
-	for len(op.groups) > 0 && op.pending < op.window {
+	for len(op.groups) > 0 && op.pending < op.width() {
 		if op.pending > 0 && e.Pending() >= e.Config.MaxPending {
 			break
 		}
 		group := op.groups[0]
 		op.groups = op.groups[1:]
 		op.pending++
-		op.send(e, op.requestFor(group), func(response []byte) { op.responded(e, group, response) })
+		op.sent++
+		op.reader.send(e, op.requestFor(group), op.readDeadline,
+			func(response []byte) { op.responded(e, group, response) })
 	}
 
 	switch {
@@ -279,7 +286,7 @@ func (op *vectorOp) requestFor(group []int32) *wire.Op {
 	if !op.IsSnapshot {
 		return &wire.Op{Kind: wire.KindRead, Key: op.Keys[group[0]], TellExpiry: true}
 	}
-	t := &wire.Txn{Reads: make([][]byte, len(group))}
+	t := &wire.Txn{Reads: make([][]byte, len(group)), Hold: op.takesTurns()}
 	for j, i := range group {
 		t.Reads[j] = op.Keys[i]
 	}
@@ -287,10 +294,10 @@ func (op *vectorOp) requestFor(group []int32) *wire.Op {
 }
 
 // send passes a request to the replication mode of its key.
-func (op *vectorOp) send(e *env.Env, request *wire.Op, done func(response []byte)) {
+func (r *Reader) send(e *env.Env, request *wire.Op, deadline time.Duration, done func([]byte)) {
 	from := env.Origin{Waiter: &env.Waiter{Shard: e.Shard, Done: done}}
 	e.Admit(from) // the vector has been admitted, so this only counts the request
-	op.reader.Serve(from, request.Encode(), op.readDeadline)
+	r.Serve(from, request.Encode(), deadline)
 }
 
 func (op *vectorOp) responded(e *env.Env, group []int32, response []byte) {
@@ -385,6 +392,9 @@ func (op *vectorOp) Wake(e *env.Env) {
 
 func (op *vectorOp) succeed(e *env.Env) {
 	op.Now = e.Clocks.ExpiryTime()
+	if op.txn.WaitsForHold() {
+		op.reader.Turns.noteTurn(e)
+	}
 	if op.txn != nil {
 		op.end(e, op.txnResponse(e))
 		return

@@ -1,6 +1,7 @@
 package standalone
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -112,10 +113,9 @@ func (x *transaction) run(to *writeBatch) error {
 	x.result.Now = time.Now().UnixMilli()
 	// Validate all expiry times before the first write. That write changes the revision of its key,
 	// even if the batch is then discarded.
-	for i := range x.txn.Writes {
-		if _, err := x.txn.Writes[i].EndsAt(x.result.Now); err != nil {
-			return err
-		}
+	writes := cas.Txn{Txn: x.txn}
+	if err := writes.SetExpiries(x.result.Now); err != nil {
+		return err
 	}
 
 	if err := x.read(to); err != nil {
@@ -124,7 +124,23 @@ func (x *transaction) run(to *writeBatch) error {
 	if err := x.check(to); err != nil || x.unmet >= 0 {
 		return err
 	}
-	return x.write(to)
+	if err := x.resolve(&writes); err != nil {
+		return err
+	}
+	return x.write(to, &writes)
+}
+
+// resolve computes the sums. One that lacks an expiry time gets the default TTL of its cache later.
+func (x *transaction) resolve(writes *cas.Txn) error {
+	var readErr error
+	err := writes.Resolve(func(key []byte) cas.Record {
+		rec, err := x.record(key)
+		readErr = cmp.Or(readErr, err)
+		_, isCached := x.s.Caches().Of(key)
+		rec.HidesExpiry = rec.HidesExpiry && isCached
+		return rec
+	}, false)
+	return cmp.Or(readErr, err)
 }
 
 func (x *transaction) record(key []byte) (cas.Record, error) {
@@ -178,7 +194,7 @@ func (x *transaction) check(to *writeBatch) error {
 	return nil
 }
 
-func (x *transaction) write(to *writeBatch) error {
+func (x *transaction) write(to *writeBatch, writes *cas.Txn) error {
 	to.isConditional = len(x.txn.Checks) > 0
 	x.result.Writes = make([]wire.KeyState, len(x.txn.Writes))
 	for i := range x.txn.Writes {
@@ -189,14 +205,15 @@ func (x *transaction) write(to *writeBatch) error {
 		}
 
 		var next version.Object
-		if !w.Delete {
-			end, _ := w.EndsAt(x.result.Now) // run has checked it
-			next.Siblings = []version.Sibling{{Value: w.Value, Expires: end}}
+		if rec := writes.Record(i); !rec.Deleted {
+			next.Siblings = []version.Sibling{{Value: rec.Value, Expires: rec.Expires}}
 		}
 
 		to.write(w.Key, &old, &next) // sets the version in next
 		rec := recordAt(&next, x.result.Now)
-		rec.Value = nil
+		if !w.Add {
+			rec.Value = nil
+		}
 		x.result.Writes[i] = x.stateOf(&rec, w.Key, to.absences)
 	}
 

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -22,19 +23,18 @@ If all conditions are met, all writes are applied. Otherwise nothing is written 
 is 4. In both cases, the keys of --get are printed as they were before the writes.
 
 All keys must be in linearizable buckets (see "kvd bucket"), such as the keys that start with
-"atomic/". To write to a cluster, they must also have the same hash tag, which is the text between
-the first "{" and the next "}".
+"atomic/".
 
-The --if-*, --get, --put and --del flags can be repeated. In KEY=VALUE, the key ends at the first
-"=". --ttl and --expires apply to every --put.
+The --if-*, --get, --put, --add and --del flags can be repeated. In KEY=VALUE, the key ends at the
+first "=". --add prints the sum, and a key without a value counts as 0 for it and for the bounds.
+--ttl and --expires apply to every --put and --add.
 
 For keys that contain "=", binary data or separate expiry times, give the transaction as JSON in
 FILE, or on stdin if FILE is "-". The format is that of POST /v1/txn in the HTTP API.`
 
-const txnExample = `  kvd txn --put 'atomic/{bank}a=100' --put 'atomic/{bank}b=0'
-  kvd txn --get 'atomic/{bank}a' --get 'atomic/{bank}b'    # read both at the same moment
-  kvd txn --if-value 'atomic/{bank}a=100' --if-value 'atomic/{bank}b=0' \
-    --put 'atomic/{bank}a=70' --put 'atomic/{bank}b=30'
+const txnExample = `  kvd txn --if-absent atomic/alice --put atomic/alice=100 --put atomic/bob=0
+  kvd txn --if-at-least atomic/alice=30 --add atomic/alice=-30 --add atomic/bob=30
+  kvd txn --get atomic/alice --get atomic/bob    # read both at the same moment
   echo '{"writes":[{"key":"atomic/a=b","value":"v","ttl":"1h"}]}' | kvd txn -`
 
 func txnCommand(env *cli.Env) *cobra.Command {
@@ -96,7 +96,7 @@ func printTxn(env *cli.Env, txn client.Txn, result client.TxnResult, failure err
 	switch {
 	case ok && env.Output == cli.OutputJSON:
 		return env.PrintJSON(object)
-	case !ok || len(txn.Reads) == 0:
+	case !ok:
 		return nil
 	}
 
@@ -104,11 +104,21 @@ func printTxn(env *cli.Env, txn client.Txn, result client.TxnResult, failure err
 		result = unmet.TxnResult
 	}
 
+	keys, states := slices.Clone(txn.Reads), slices.Clone(result.Reads)
+	for i, s := range result.Writes {
+		if txn.Writes[i].Add {
+			keys, states = append(keys, txn.Writes[i].Key), append(states, s)
+		}
+	}
+	if len(states) == 0 {
+		return nil
+	}
+
 	table := env.NewTable("KEY", "VERSION", "VALUE")
-	for i, s := range result.Reads {
-		key, value := string(txn.Reads[i]), string(s.Value)
+	for i, s := range states {
+		key, value := string(keys[i]), string(s.Value)
 		if env.Output == cli.OutputTable {
-			key, value = display.Printable(txn.Reads[i]), display.Printable(s.Value)
+			key, value = display.Printable(keys[i]), display.Printable(s.Value)
 			if s.Version == 0 {
 				value = "(no value)"
 			}
@@ -145,6 +155,17 @@ func (f repeatedFlag) Set(text string) error {
 	return f.set([]byte(key), value)
 }
 
+// withInteger adapts set to a flag of the form KEY=N.
+func withInteger(set func(key []byte, n int64) error) func(key []byte, value string) error {
+	return func(key []byte, text string) error {
+		n, err := strconv.ParseInt(text, 10, 64)
+		if err != nil {
+			return errors.New("must have the form KEY=N, where N is a signed 64-bit integer")
+		}
+		return set(key, n)
+	}
+}
+
 func (t *txnFlags) add(cmd *cobra.Command) {
 	add := func(name, form, usage string, set func(key []byte, value string) error) {
 		cmd.Flags().Var(repeatedFlag{form, set}, name, usage)
@@ -178,6 +199,10 @@ func (t *txnFlags) add(cmd *cobra.Command) {
 		checkNumber(client.IfVersion))
 	add("if-revision", "KEY=N", only+"has this revision, as shown by --get with -o json",
 		checkNumber(client.IfRevision))
+	add("if-at-least", "KEY=N", only+"has an integer of N or more",
+		withInteger(func(key []byte, n int64) error { return check(key, client.IfAtLeast(n)) }))
+	add("if-at-most", "KEY=N", only+"has an integer of N or less",
+		withInteger(func(key []byte, n int64) error { return check(key, client.IfAtMost(n)) }))
 	add("get", "KEY", "print the key as it is before the writes", func(key []byte, _ string) error {
 		t.txn.Reads = append(t.txn.Reads, key)
 		return nil
@@ -185,6 +210,10 @@ func (t *txnFlags) add(cmd *cobra.Command) {
 	add("put", "KEY=VALUE", "set the value of the key", func(key []byte, value string) error {
 		return write(client.TxnWrite{Key: key, Value: []byte(value)})
 	})
+	add("add", "KEY=N", "add N to the integer of the key, and print the sum",
+		withInteger(func(key []byte, n int64) error {
+			return write(client.TxnWrite{Key: key, Add: true, By: n})
+		}))
 	add("del", "KEY", "delete the key",
 		func(key []byte, _ string) error { return write(client.TxnWrite{Key: key, Delete: true}) })
 	t.expiry.addFlags(cmd)
@@ -204,7 +233,7 @@ func (t *txnFlags) transaction(env *cli.Env, args []string) (client.Txn, error) 
 
 	switch {
 	case t.expiry.isGiven() && !hasPut:
-		return t.txn, cli.Usagef("--ttl and --expires apply only to --put")
+		return t.txn, cli.Usagef("--ttl and --expires apply only to --put and --add")
 	case len(args) > 0 && hasFlags:
 		return t.txn, cli.Usagef("takes either flags or a file, but got both flags and %q; write "+
 			"a value as --put KEY=VALUE", args[0])

@@ -35,16 +35,8 @@ func TestDeletesSucceedOnAFullDisk(t *testing.T) {
 	})
 }
 
-func testFullDisk(t *testing.T, f *frontEnds, sweeper hashpages.Sweeper, disk *vfs.Mem) {
-	c, m := f.dial(viaRedis), f.dial(viaMemcached)
-	fields := []string{"hset", "paged"}
-	for i := range 2000 {
-		fields = append(fields, fmt.Sprint(i), rand.Text())
-	}
-	c.redis(fields...)
-	c.redis("hset", "hash", "a", "1", "b", "2")
-	c.redis(strings.Fields("mset a 1 b 1 c 1 d 1 e 1 f 1 {t}1 1 {t}2 1")...)
-	c.redis("set", "{t}large", strings.Repeat("v", 1_500_000))
+// fillThroughRedis shrinks a disk, and writes until that is refused.
+func fillThroughRedis(t *testing.T, c *connection, disk *vfs.Mem) {
 	used, _, _ := disk.Usage("/db")
 	disk.SetCapacity(used + 24<<20)
 	filler := make([]byte, 100<<10)
@@ -59,6 +51,19 @@ func testFullDisk(t *testing.T, f *frontEnds, sweeper hashpages.Sweeper, disk *v
 	for i := 0; c.redis("set", fmt.Sprint("more", i), string(filler)).text == "OK" && i < 1000; i++ {
 		synctest.Wait() // a flush in progress takes space that it then releases
 	}
+}
+
+func testFullDisk(t *testing.T, f *frontEnds, sweeper hashpages.Sweeper, disk *vfs.Mem) {
+	c, m := f.dial(viaRedis), f.dial(viaMemcached)
+	fields := []string{"hset", "paged"}
+	for i := range 2000 {
+		fields = append(fields, fmt.Sprint(i), rand.Text())
+	}
+	c.redis(fields...)
+	c.redis("hset", "hash", "a", "1", "b", "2")
+	c.redis(strings.Fields("mset a 1 b 1 c 1 d 1 e 1 f 1 {t}1 1 {t}2 1")...)
+	c.redis("set", "{t}large", strings.Repeat("v", 1_500_000))
+	fillThroughRedis(t, c, disk)
 	for _, step := range []string{"del a => 1", "unlink b => 1", "getdel c => 1", "expire d 100 => 1", "get d => 1",
 		"del {t}1 {t}2 => 2", "hdel hash a => 1", "hdel paged 7 => 1", "del paged => 1"} {
 		line, want, _ := strings.Cut(step, " => ")

@@ -132,7 +132,7 @@ func (w *JSONWriter) TxnResult(t client.Txn, r client.TxnResult, failure error) 
 
 	w.text(`],"writes":[`)
 	for i, s := range r.Writes {
-		w.keyState(i, t.Writes[i].Key, s, false)
+		w.keyState(i, t.Writes[i].Key, s, t.Writes[i].Add)
 	}
 	w.text("]}\n")
 	return w.err

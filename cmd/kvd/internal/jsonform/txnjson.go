@@ -52,9 +52,11 @@ const MaxTxnEntries = 3 * wire.MaxStandaloneTxnKeys
 
 // The fields of the entries in a transaction.
 var (
-	checkFields = []string{"key", "key_b64", "exists", "value", "value_b64", "version", "revision"}
+	checkFields = []string{"key", "key_b64", "exists", "value", "value_b64", "version", "revision",
+		"at_least", "at_most"}
 	readFields  = []string{"key", "key_b64"}
-	writeFields = []string{"key", "key_b64", "value", "value_b64", "delete", "ttl", "expires"}
+	writeFields = []string{"key", "key_b64", "value", "value_b64", "delete", "add", "ttl",
+		"expires"}
 )
 
 // eachField reads an object. It calls fn after the name of each field, to read the value.
@@ -169,6 +171,15 @@ func (e *txnEntry) flag(name string) (bool, error) {
 	return text == "true", nil
 }
 
+// integer returns a field that is set, and must be an int64.
+func (e *txnEntry) integer(name string) (int64, error) {
+	n, err := strconv.ParseInt(e.scalars[name], 10, 64)
+	if err != nil {
+		return 0, fmt.Errorf("%s must be a signed 64-bit integer, such as 1 or -3", name)
+	}
+	return n, nil
+}
+
 // check converts the entry to a check, which must have exactly one condition.
 func (e *txnEntry) check() (c client.Check, err error) {
 	c.Key, err = e.key()
@@ -185,32 +196,40 @@ func (e *txnEntry) check() (c client.Check, err error) {
 		return c, nil
 	}
 	if value != nil || len(e.scalars) != 1 {
-		return c, errors.New("a check needs exactly one of exists, value, value_b64, version " +
-			"and revision")
+		return c, errors.New("a check needs exactly one of exists, value, value_b64, version, " +
+			"revision, at_least and at_most")
 	}
 
-	for name, text := range e.scalars {
-		if name == "exists" {
-			exists, err := e.flag(name)
-			c.If = client.IfAbsent
-			if exists {
-				c.If = client.IfPresent
-			}
-			return c, err
-		}
+	for name := range e.scalars {
+		c.If, err = e.condition(name)
+	}
+	return c, err
+}
 
-		at, err := strconv.ParseUint(text, 10, 64)
-		if err != nil {
-			return c, fmt.Errorf("%s must be the %[1]s of the key in an earlier result", name)
+// condition converts the field of a check that is not a key or a value.
+func (e *txnEntry) condition(name string) (client.Condition, error) {
+	switch name {
+	case "exists":
+		if exists, err := e.flag(name); !exists {
+			return client.IfAbsent, err
 		}
-
-		c.If = client.IfVersion(at)
-		if name == "revision" {
-			c.If = client.IfRevision(at)
-		}
+		return client.IfPresent, nil
+	case "at_least":
+		n, err := e.integer(name)
+		return client.IfAtLeast(n), err
+	case "at_most":
+		n, err := e.integer(name)
+		return client.IfAtMost(n), err
 	}
 
-	return c, nil
+	at, err := strconv.ParseUint(e.scalars[name], 10, 64)
+	if err != nil {
+		err = fmt.Errorf("%s must be the %[1]s of the key in an earlier result", name)
+	}
+	if name == "revision" {
+		return client.IfRevision(at), err
+	}
+	return client.IfVersion(at), err
 }
 
 func (e *txnEntry) write() (w client.TxnWrite, err error) {
@@ -228,8 +247,14 @@ func (e *txnEntry) write() (w client.TxnWrite, err error) {
 	if err != nil {
 		return w, err
 	}
-	if w.Delete == (w.Value != nil) {
-		return w, errors.New(`a write needs exactly one of value, value_b64 and "delete": true`)
+	if _, w.Add = e.scalars["add"]; w.Add {
+		if w.By, err = e.integer("add"); err != nil {
+			return w, err
+		}
+	}
+	if isOther := w.Delete || w.Add; isOther == (w.Value != nil) || (w.Delete && w.Add) {
+		return w, errors.New(`a write needs exactly one of value, value_b64, add and ` +
+			`"delete": true`)
 	}
 
 	if text, isSet := e.scalars["ttl"]; isSet {
@@ -281,7 +306,7 @@ func MakeTxnResultJSON(t client.Txn, r client.TxnResult, err error) (j TxnResult
 		j.Reads = append(j.Reads, keyStateJSON(t.Reads[i], s, s.Version > 0))
 	}
 	for i, s := range r.Writes {
-		j.Writes = append(j.Writes, keyStateJSON(t.Writes[i].Key, s, false))
+		j.Writes = append(j.Writes, keyStateJSON(t.Writes[i].Key, s, t.Writes[i].Add))
 	}
 	return j, true
 }

@@ -11,8 +11,9 @@ import (
 )
 
 const everyTxnField = `{"checks":[{"key":"a","exists":true},{"key":"a","exists":false},{"key":"a","value":""},
-	{"key":"a","version":18446744073709551615},{"key":"a","revision":"7","value":null}],"reads":[{"key_b64":"YQ=="}],
-	"writes":[{"key":"a","delete":true},{"key":"a","value_b64":"YQ==","ttl":"2d"},
+	{"key":"a","version":18446744073709551615},{"key":"a","revision":"7","value":null},
+	{"key":"a","at_least":-9223372036854775808},{"key":"a","at_most":"7"}],"reads":[{"key_b64":"YQ=="}],
+	"writes":[{"key":"a","add":0},{"key":"a","delete":true},{"key":"a","value_b64":"YQ==","ttl":"2d"},
 	{"key":"a","value":"a","delete":false,"expires":"2030-01-31T00:00:00Z"}]}`
 
 func TestParseTxn(t *testing.T) {
@@ -20,8 +21,9 @@ func TestParseTxn(t *testing.T) {
 	want := client.Txn{Reads: [][]byte{a},
 		Checks: []client.Check{{Key: a, If: client.IfPresent}, {Key: a, If: client.IfAbsent},
 			{Key: a, If: client.IfValue([]byte{})}, {Key: a, If: client.IfVersion(1<<64 - 1)},
-			{Key: a, If: client.IfRevision(7)}},
-		Writes: []client.TxnWrite{{Key: a, Delete: true}, {Key: a, Value: a, TTL: 48 * time.Hour},
+			{Key: a, If: client.IfRevision(7)}, {Key: a, If: client.IfAtLeast(-1 << 63)},
+			{Key: a, If: client.IfAtMost(7)}},
+		Writes: []client.TxnWrite{{Key: a, Add: true}, {Key: a, Delete: true}, {Key: a, Value: a, TTL: 48 * time.Hour},
 			{Key: a, Value: a, Expires: time.Date(2030, 1, 31, 0, 0, 0, 0, time.UTC)}}}
 	if got, err := ParseTxn([]byte(everyTxnField)); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("%+v, %v", got, err)
@@ -40,6 +42,11 @@ var invalidTxns = [][2]string{
 	{`{"checks":[{"key":"a","value":"v","version":1}]}`, "exactly one"},
 	{`{"checks":[{"key":"a","version":1e19}]}`, "version must be"},
 	{`{"checks":[{"key":"a","exists":1}]}`, "true or false"},
+	{`{"checks":[{"key":"a","at_least":1,"at_most":2}]}`, "exactly one"},
+	{`{"checks":[{"key":"a","at_least":1.5}]}`, "at_least must be"},
+	{`{"writes":[{"key":"a","add":9223372036854775808}]}`, "add must be"},
+	{`{"writes":[{"key":"a","add":1,"value":""}]}`, "exactly one"},
+	{`{"writes":[{"key":"a","add":1,"delete":true}]}`, "exactly one"},
 	{`{"reads":["a"]}`, "reads[0]: expected a JSON object"},
 	{`{"reads":[{"key":""}]}`, "must not be empty"},
 	{`{"reads":[{"key":"a","key_b64":"YQ=="}]}`, "cannot both be set"},

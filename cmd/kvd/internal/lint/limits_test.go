@@ -32,8 +32,12 @@ var statedLimits = map[string][]string{
 		"| Wait of `kvd checkpoint`, `compact` and `scrub` | {time cli.CompactTimeout} |",
 		"| Wait of `kvd backup` | {time nodebackup.Timeout} per node |",
 
-		"| {count wire.MaxTxnKeys} of each | {count wire.MaxStandaloneTxnKeys} of each |",
-		"| Keys and values in the request | {size wire.MaxTxnBytes} |",
+		"| {count wire.MaxTxnKeys} of each in one partition; {count wire.MaxSpanningTxnKeys} in total,",
+		"or {count wire.MaxTxnKeys} without writes | {count wire.MaxStandaloneTxnKeys} of each |",
+		"| Keys and values in the request | {size wire.MaxTxnBytes} in one partition;",
+		"| Length of a hold | {time hold.Time}, or four round trips between the replicas; {time hold.MaxTime} with",
+		"| Reads that wait for one key | {count hold.MaxReaders};",
+		"holds one after the other | {count settled.orderedTurns},",
 		"| Values that are read | {size cas.maxReadBytes} |",
 		"only overwritten | {size cas.MaxFetchedBytes} | {size standalone.maxFetchedBytes},",
 		"A batch has 1 to {count wire.MaxBatchWrites} writes and at most {size wire.maxBatchBytes}.",
@@ -135,7 +139,7 @@ func formatLimit(kind string, n int64) string {
 	units := map[string][]unit{
 		"size": {{"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}, {"bytes", 1}},
 		"time": {{"days", int64(24 * time.Hour)}, {"hours", int64(time.Hour)}, {"minutes", int64(time.Minute)},
-			{"seconds", int64(time.Second)}},
+			{"seconds", int64(time.Second)}, {"ms", int64(time.Millisecond)}},
 	}
 	for _, u := range units[kind] {
 		if n == u.size {
@@ -153,7 +157,8 @@ func formatLimit(kind string, n int64) string {
 // constantValue evaluates a package-level constant from the source text, because most limits are not exported.
 func constantValue(t *testing.T, pkg, name string) constant.Value {
 	t.Helper()
-	units := map[string]time.Duration{"Second": time.Second, "Minute": time.Minute, "Hour": time.Hour}
+	units := map[string]time.Duration{"Millisecond": time.Millisecond, "Second": time.Second, "Minute": time.Minute,
+		"Hour": time.Hour}
 	if d, ok := units[name]; ok && pkg == "time" {
 		return constant.MakeInt64(int64(d))
 	}

@@ -64,6 +64,8 @@ var samples = []sample{
 	{"write", "POST", "/v1/txn", asJSON, `{"writes":[{"key":"atomic/a/k","value":"v"}]}`},
 	{"both", "POST", "/v1/txn", asJSON,
 		`{"checks":[{"key":"atomic/a/k","exists":true}],"writes":[{"key":"atomic/a/k","delete":true}]}`},
+	{"both", "POST", "/v1/txn", asJSON, `{"writes":[{"key":"atomic/a/new","add":1}]}`},
+	{"read", "POST", "/v1/txn", asJSON, `{"checks":[{"key":"atomic/a/new","at_least":0}]}`},
 	{"admin", "POST", "/v1/txn", asJSON, `{"reads":[{"key":"atomic/a/k"},{"key":"atomic/b/k"}]}`},
 	{"admin", "POST", "/v1/txn", asJSON,
 		`{"writes":[{"key":"atomic/a/k","value":"v"},{"key":"atomic/b/k","value":"v"}]}`},

@@ -173,6 +173,9 @@ func (s checkedStore) transact(ctx context.Context, t client.Txn) (client.TxnRes
 	}
 	for _, w := range t.Writes {
 		err = cmp.Or(err, s.allow(frontend.Write, w.Key))
+		if w.Add { // the sum reveals the value
+			err = cmp.Or(err, s.allow(frontend.Read, w.Key))
+		}
 	}
 	if err != nil {
 		return client.TxnResult{}, err

@@ -162,3 +162,25 @@ func TestKeysThatResembleInternalOnesAreOrdinary(t *testing.T) {
 		}
 	})
 }
+
+func TestTransferBetweenPartitions(t *testing.T) {
+	eachStore(t, func(t *testing.T, c *connection, _ frontend.Options) {
+		const transfer = `{"checks":[{"key":"atomic/a","at_least":30},{"key":"atomic/b","at_most":"30"}],
+			"writes":[{"key":"atomic/a","add":-30},{"key":"atomic/b","add":30}]}`
+		c.post(t, pathOfTxn, transfer, 412, `"failed_check":0`)
+		c.post(t, "/v1/counter/atomic/a", "100", 200, "100")
+
+		s := sample{method: "POST", target: pathOfTxn, header: asJSON, body: transfer}
+		first, again := c.doOnce(s, "once"), c.doOnce(s, "once")
+		body := first.Body.String()
+		if !strings.Contains(body, `"atomic/a","value":"70"`) || again.Body.String() != body {
+			t.Errorf("first %v, then %v", first, again)
+		}
+		c.post(t, pathOfTxn, transfer, 200, `{"key":"atomic/a","value":"40","version":N,"revision":N},`+
+			`{"key":"atomic/b","value":"60",`)
+		c.post(t, pathOfTxn, transfer, 412, `"failed_check":1`)
+		c.post(t, pathOfTxn, `{"writes":[{"key":"atomic/a","delete":true},
+			{"key":"atomic/b","add":9223372036854775807}]}`, 409, "overflows")
+		c.expect(t, sample{method: "GET", target: "/v1/kv/atomic/a"}, http.StatusOK)
+	})
+}

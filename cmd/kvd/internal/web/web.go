@@ -25,9 +25,9 @@
 //   - A cursor is not valid across the conversion of a standalone node to a cluster.
 //   - If a key occurs on several lines of a POST, the last line wins.
 //   - A counter keeps its expiry time unless the request has a ttl.
-//   - A transaction gets 400 for several hash tags in a cluster, 413 if it is too large, and 501
-//     without a linearizable bucket. Unknown and repeated fields are errors. Versions and
-//     revisions are strings, because many JSON parsers round large integers.
+//   - A transaction gets 413 if it is too large, and 501 without a linearizable bucket. Unknown
+//     and repeated fields are errors. Versions and revisions are strings, because many JSON parsers
+//     round large integers.
 //   - If-Match can carry only one causal context, and a context in If-None-Match never causes 304.
 //   - In ETags, the prefix W/ and the suffixes -gzip, -deflate and -zstd are ignored, because
 //     proxies add them. The suffix -br is ignored only after a version, because a causal context

@@ -55,10 +55,16 @@ func NewPlan(t *wire.Txn, home ring.Partition) *Plan {
 		if w.HidesExpiry && s != &p.home { // that leader applies the default TTL of a cache itself
 			w.TTL = 0
 		}
+		if s != &p.home { // see withVersions
+			w.Slot = 0
+		}
 		s.Writes, s.writes = append(s.Writes, w), append(s.writes, int32(i))
 	}
 	return p
 }
+
+// Home returns the share of the home. The caller must not modify it.
+func (p *Plan) Home() *wire.Txn { return &p.home.Txn }
 
 // Participants returns the partitions other than the home. The caller must not modify them.
 func (p *Plan) Participants() []ring.Partition { return p.parts }
@@ -83,7 +89,8 @@ func (s *share) addReads(whole, own *wire.TxnResult) {
 }
 
 // withVersions returns the writes of the home, with the slots of wire.Txn.RecordsVersions filled
-// from the results of all writes. Those of the home are not known yet, and get 0.
+// from the results of all writes. Those of the home are not known yet, and get 0. It also
+// records the sums of the other partitions.
 func (p *Plan) withVersions(results []wire.KeyState) []wire.TxnWrite {
 	writes := slices.Clone(p.home.Writes)
 	last := &writes[len(writes)-1]
@@ -91,6 +98,13 @@ func (p *Plan) withVersions(results []wire.KeyState) []wire.TxnWrite {
 	last.Value = slices.Clip(last.Value[:len(last.Value)-wire.VersionSlotBytes*len(results)])
 	for i := range results {
 		last.Value = binary.LittleEndian.AppendUint64(last.Value, results[i].Revision)
+	}
+	for _, s := range p.others {
+		for _, i := range s.writes {
+			if slot := p.whole.Writes[i].Slot; slot > 0 {
+				wire.RecordSum(last.Value[slot:], &results[i])
+			}
+		}
 	}
 	return writes
 }

@@ -22,7 +22,7 @@ func (tm *Manager) Gate(e *env.Env) *Gate { return &Gate{e, tm} }
 
 // MayBegin implements env.Gate.
 func (g *Gate) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.Duration) bool {
-	if err := op.CheckExpiryChange(g.env.Level()); err != nil {
+	if err := op.CheckLevel(g.env.Level()); err != nil {
 		g.env.Reject(from, err)
 		return false
 	}

@@ -76,7 +76,8 @@ func rightsOf(op *wire.Op) access.Right {
 	return access.Write
 }
 
-// checkTxn checks every key of a transaction. Hold delays other writers, so it needs Write.
+// checkTxn checks every key of a transaction. Hold delays other writers, so it needs Write. The
+// result of an addition reveals the value, so it needs Read.
 func checkTxn(s *access.Session, req []byte) error {
 	if yes, err := needsKeys(s); !yes {
 		return err
@@ -98,6 +99,9 @@ func checkTxn(s *access.Session, req []byte) error {
 		rights := read
 		if i >= firstWrite {
 			rights = access.Write
+			if op.Txn.Writes[i-firstWrite].Add {
+				rights |= access.Read
+			}
 		}
 		if err := s.Allow(rights, key); err != nil {
 			return err

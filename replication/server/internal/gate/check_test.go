@@ -174,6 +174,9 @@ func (u *usage) addTxn(txn *wire.Txn) {
 	}
 	for _, w := range txn.Writes {
 		u.written = append(u.written, w.Key)
+		if w.Add {
+			u.read = append(u.read, w.Key)
+		}
 	}
 }
 
@@ -220,6 +223,7 @@ func FuzzCheckAgreesWithDecoders(f *testing.F) {
 			a, b := []byte(first+"a"), []byte(last+"b")
 			for _, txn := range []wire.Txn{{Reads: [][]byte{b, a}}, {Reads: [][]byte{a}, Hold: true},
 				{Checks: []wire.Check{{Key: a}}, Writes: []wire.TxnWrite{{Key: b}}},
+				{Writes: []wire.TxnWrite{{Key: b}, {Key: a, Add: true}}},
 				{Writes: []wire.TxnWrite{{Key: b}, {Key: a, Delete: true}}}} {
 				f.Add(wire.NewTransact(&txn).Encode())
 			}

@@ -597,6 +597,7 @@ var _ func(*client.ClusterClient, context.Context, []byte, client.Condition) err
 var _ func(*client.ClusterClient, context.Context, []byte, client.Condition, client.WriteOptions) error = (*client.ClusterClient).DeleteIfWith
 var _ func(*client.ClusterClient, context.Context, []byte, int64, client.WriteOptions) (int64, error) = (*client.ClusterClient).Add
 var _ func(*client.ClusterClient, context.Context, []byte, func(old []byte) ([]byte, error)) (client.Written, error) = (*client.ClusterClient).Update
+var _ func(*client.ClusterClient, context.Context, []byte, func(old []byte) ([]byte, error), client.WriteOptions) (client.Written, error) = (*client.ClusterClient).UpdateWith
 var _ func(*client.ClusterClient) error = (*client.ClusterClient).Close
 var _ func(*client.ClusterClient, context.Context, []byte, client.ReadOptions) (client.Values, error) = (*client.ClusterClient).Get
 var _ func(*client.ClusterClient, context.Context, []byte, []byte, client.WriteOptions) (client.Written, error) = (*client.ClusterClient).Put
@@ -675,6 +676,8 @@ var _ client.Condition = client.IfPresent
 var _ func([]byte) client.Condition = client.IfValue
 var _ func(uint64) client.Condition = client.IfVersion
 var _ func(uint64) client.Condition = client.IfRevision
+var _ func(int64) client.Condition = client.IfAtLeast
+var _ func(int64) client.Condition = client.IfAtMost
 var _ client.Txn
 var _ []client.Check = new(client.Txn).Checks
 var _ [][]byte = new(client.Txn).Reads
@@ -688,6 +691,8 @@ var _ client.TxnWrite
 var _ []byte = new(client.TxnWrite).Key
 var _ []byte = new(client.TxnWrite).Value
 var _ bool = new(client.TxnWrite).Delete
+var _ bool = new(client.TxnWrite).Add
+var _ int64 = new(client.TxnWrite).By
 var _ time.Duration = new(client.TxnWrite).TTL
 var _ time.Time = new(client.TxnWrite).Expires
 var _ client.TxnResult
