@@ -42,8 +42,7 @@ func Example_transaction() {
 	go node.Run(ctx)
 	c := node.Client()
 
-	// In a cluster, the keys of a transaction must have the same hash tag, here {bank}.
-	from, to := []byte("atomic/{bank}alice"), []byte("atomic/{bank}bob")
+	from, to := []byte("atomic/alice"), []byte("atomic/bob")
 	must(c.Add(ctx, from, 100, client.WriteOptions{}))
 	plus := func(account client.KeyState, amount int) []byte {
 		balance, _ := strconv.Atoi(string(account.Value)) // 0 if the key has no value
