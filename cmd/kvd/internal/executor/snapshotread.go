@@ -79,6 +79,13 @@ func (x *Executor) trySnapshot(ctx context.Context, c *frontend.Command, a snaps
 // the frontend.Window, so the rest of a burst waits before its timeout begins.
 const maxSnapshotKeys = 8192
 
+// timeoutFor returns the time for a request whose keys the node may have to process a few at a
+// time.
+func timeoutFor(keys int) time.Duration {
+	const timePerKey = 250 * time.Microsecond
+	return frontend.StoreTimeout + time.Duration(keys)*timePerKey
+}
+
 // awaitTurn acquires n of turns.
 func (x *Executor) awaitTurn(ctx context.Context, turns *semaphore.Weighted, n int64) error {
 	if turns.TryAcquire(n) {
@@ -97,10 +104,8 @@ func (x *Executor) takeSnapshot(ctx context.Context, c *frontend.Command, a snap
 	}
 	defer x.snapshotKeys.Release(turn)
 
-	// The time grows with the keys, which the node may have to read a few at a time.
-	const timePerKey = 250 * time.Microsecond
 	began := time.Now()
-	deadline := began.Add(frontend.StoreTimeout + time.Duration(len(c.Keys))*timePerKey)
+	deadline := began.Add(timeoutFor(len(c.Keys)))
 	for pause := retryPause; ; pause = min(2*pause, 10*retryPause) {
 		v := x.newView()
 		for _, key := range c.Keys {

@@ -22,12 +22,9 @@ import (
 // tag. The jobs of a queue share one transaction, whose home is the partition of the queue. Their
 // other keys are foreign. If those conflict too, the next attempt holds them.
 
-const (
-	// A bulk transaction has so many keys that it locks most partitions. Those take turns among
-	// themselves, because they would mostly abort each other, and would delay the small ones.
-	minBulkKeys = ring.Partitions
-	maxBulkTxns = 2
-)
+// minBulkKeys is the size from which a transaction locks keys in most partitions. A node runs one
+// of those at a time, because they would mostly abort each other, and would delay the small ones.
+const minBulkKeys = ring.Partitions
 
 // spanningTurns admits the spanning transactions of a node. Each of their keys costs at least as
 // much as a plain request, but a transaction cannot be narrowed to fit the frontend.Window. The
@@ -36,7 +33,7 @@ type spanningTurns struct{ keys, bulk *semaphore.Weighted }
 
 func newSpanningTurns(w *frontend.Window) *spanningTurns {
 	return &spanningTurns{semaphore.NewWeighted(int64(max(w.Requests(), minBulkKeys))),
-		semaphore.NewWeighted(maxBulkTxns)}
+		semaphore.NewWeighted(1)}
 }
 
 // of returns what a transaction with the given number of keys has to acquire.
