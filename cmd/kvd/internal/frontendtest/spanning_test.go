@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -127,6 +128,37 @@ func TestHotKeyOfBlindWritesIsNotLocked(t *testing.T) {
 		if took := time.Since(began); took > alone*clients*rounds/5 {
 			t.Errorf("one MSET takes %v, and %d take %v", alone, clients*rounds, took)
 		}
+	})
+}
+
+func TestSpanningCommandSucceedsBesidePlainWriters(t *testing.T) {
+	testform.Slow(t)
+	withPipelineRig(t, 3, func(t *testing.T, r *pipelineRig) {
+		var isOver atomic.Bool
+		var writers sync.WaitGroup
+		var added atomic.Int64
+		for i, key := range slices.Repeat([]string{"a", "b", "c"}, 2) {
+			conn := r.process(i / 2).dial(viaRedis)
+			writers.Go(func() {
+				for ; !isOver.Load(); time.Sleep(time.Millisecond) {
+					conn.expect(t, "INCR "+key+" => ")
+					added.Add(1)
+				}
+			})
+		}
+
+		conn := r.process(0).dial(viaRedis)
+		for range 10 {
+			began := time.Now()
+			got := conn.multi("DECRBY a 2", "INCR b", "INCR c")
+			if took := time.Since(began); got.failure != nil || took > time.Second {
+				t.Errorf("after %v: %v", took, got)
+			}
+		}
+		isOver.Store(true)
+		writers.Wait()
+		conn.expect(t, fmt.Sprint("EVAL return(redis.call('get','a')+redis.call('get','b')+redis.call('get','c')) 0 => ",
+			added.Load()))
 	})
 }
 
