@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
@@ -11,3 +12,7 @@ func ObjectKeys() (lower, upper []byte) { return replica.ObjectKeys() }
 
 // ObjectKey splits a storage key into the partition and the user key. The key aliases k.
 func ObjectKey(k []byte) (part ring.Partition, key []byte, ok bool) { return replica.ObjectKey(k) }
+
+// IsCommitKey reports whether the user key of an object is the internal one through which the
+// transactions of its partition commit.
+func IsCommitKey(key []byte) bool { return cas.IsCommitKey(key) }

@@ -40,12 +40,13 @@ func Command(env *cli.Env) *cobra.Command {
      imports the small source files of the Go installation.
   2. Kill one node while clients read and write, and show that no request fails. Then
      kill a second one: a default bucket refuses some requests and is never wrong, and a
-     sloppy bucket accepts every write. A watcher follows the writes.
+     sloppy bucket accepts every write. A watcher follows the writes, and transactions move
+     money between accounts on all partitions. Every snapshot must show the same total.
   3. Restart both nodes, one of them with an empty disk, and wait for repair.
   4. Add a sixth node, then kill another node permanently and replace it.
   5. Overwrite and delete keys, and check that no sibling or deleted value remains.
   6. Stop the cluster and verify on disk that all replicas are identical, that every
-     acknowledged write is present, and that the watcher has an exact copy.
+     acknowledged write and transfer is present, and that the watcher has an exact copy.
 
 The clients write without a causal context. Except while the first node is killed, they send
 each request to the next running node, as a load balancer would.
@@ -107,10 +108,11 @@ type demo struct {
 	written []writtenPair
 	deleted map[string]bool // keys of the overwrite phase; true if the delete was acknowledged
 	counter demoCounter
+	bank    demoBank
 	watcher demoWatcher
 	start   time.Time
 
-	rejected int // writes and increments that were refused while at most one node was down
+	rejected int // writes of any kind that were refused while at most one node was down
 }
 
 func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {

@@ -47,6 +47,10 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 		return err
 	}
 
+	if err := d.bank.open(ctx, d.client); err != nil {
+		return err
+	}
+
 	d.watcher.start(ctx, d.env.ClusterClient(nil))
 	if err := d.killOneNode(ctx); err != nil {
 		return err
@@ -72,8 +76,11 @@ func (d *demo) killOneNode(ctx context.Context) error {
 	}
 
 	d.say("\nEight clients read and write at QUORUM, two increment a counter, and a watcher "+
-		"copies the writes from the change feed.\n%s", before)
-	failed := during.refused + during.inDoubt +
+		"copies the writes from the change feed. Two more move money between %s accounts, one "+
+		"on each partition, while snapshots check the total.\n%s",
+		display.Count(ring.Partitions), before)
+	refusedTransfers, transfersInDoubt := d.bank.failures()
+	failed := during.refused + during.inDoubt + refusedTransfers + transfersInDoubt +
 		int(d.counter.refused.Load()+d.counter.inDoubt.Load())
 	outcome := "No request failed"
 	if failed > 0 {
@@ -158,22 +165,32 @@ func (d *demo) runLoad(ctx context.Context, l load, disrupt func()) (
 	before = new(loadResult)
 	after = new(loadResult)
 	refusedIncrements := d.counter.refused.Load()
+	refusedTransfers, _ := d.bank.failures()
 	var current atomic.Pointer[loadResult]
 	current.Store(before)
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 
 	group, ctx := errgroup.WithContext(ctx)
-	for c := range clients {
+	rotate := func(c int) *rotation {
 		nodes := d.newRotation(c)
 		nodes.fixed = l.through
+		return nodes
+	}
+	for c := range clients {
+		nodes := rotate(c)
 		group.Go(func() error { return d.loadLoop(ctx, c, nodes, l, root, &current) })
 	}
-
 	for c := range counterClients {
-		nodes := d.newRotation(c)
-		nodes.fixed = l.through
+		nodes := rotate(c)
 		group.Go(func() error { return d.countLoop(ctx, nodes, l.pause) })
+	}
+	for c := range bankClients {
+		nodes := rotate(c)
+		group.Go(func() error { return d.transferLoop(ctx, nodes, l) })
+	}
+	if nodes := rotate(0); !l.hasTwoFailures { // or else some accounts lack a quorum
+		group.Go(func() error { return d.snapshotLoop(ctx, nodes) })
 	}
 
 	select {
@@ -193,7 +210,9 @@ func (d *demo) runLoad(ctx context.Context, l load, disrupt func()) (
 	// The demo's conclusion reports the refusals that occurred while at most one node was down.
 	d.rejected += before.refused
 	if !l.hasTwoFailures {
-		d.rejected += after.refused + int(d.counter.refused.Load()-refusedIncrements)
+		allRefusedTransfers, _ := d.bank.failures()
+		d.rejected += after.refused + int(d.counter.refused.Load()-refusedIncrements) +
+			allRefusedTransfers - refusedTransfers
 	}
 	if len(after.puts) == 0 {
 		return nil, nil, errors.New("no write was acknowledged while nodes were down")

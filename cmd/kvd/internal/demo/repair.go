@@ -205,6 +205,9 @@ func (d *demo) keysOf(n *demoNode) (keys int) {
 	for _, name := range d.files {
 		count(name)
 	}
+	for _, account := range d.bank.accounts {
+		count(string(account))
+	}
 	for _, w := range d.written {
 		if w.acknowledged {
 			count(w.key)

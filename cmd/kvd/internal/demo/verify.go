@@ -25,11 +25,15 @@ import (
 //     One that was not acknowledged is in doubt, and may or may not have been applied.
 //   - deleted: the keys that were overwritten and then deleted; see overwrite.go.
 //   - counter: one key that the clients have incremented; see counter.go.
+//   - bank: the accounts between which the clients have moved money; see bank.go.
 //   - watcher: a copy of the clients' keys, built from the change feed; see watcher.go.
 
 // verifyDisks stops the nodes and verifies their disks: all replicas must be byte for byte
 // identical, and every file and acknowledged write must have the value that was written.
 func (d *demo) verifyDisks(ctx context.Context) error {
+	if err := d.bank.close(ctx, d.client); err != nil {
+		return err
+	}
 	// Wait until each write that was in doubt is on all replicas or on none.
 	if err := d.awaitEqual(ctx); err != nil {
 		return err
@@ -50,12 +54,12 @@ func (d *demo) verifyDisks(ctx context.Context) error {
 	d.say("\nStopped all six nodes and compared their disks in %s.\n"+
 		"  Each of the %s keys is stored on exactly three nodes, byte for byte identical.\n"+
 		"  All %s files and all %s acknowledged writes are present, with the correct values.\n"+
-		"  Writes that were not acknowledged: %d (%d applied anyway).\n  %s\n"+
+		"  Writes that were not acknowledged: %d (%d applied anyway).\n  %s\n  %s\n"+
 		"  The watcher followed the change feed through all failures: its copy of %s keys is "+
 		"exact.",
 		display.Duration(time.Since(start)), display.Count(c.keys),
 		display.Count(int64(c.files)), display.Count(int64(c.acknowledged)), c.inDoubt,
-		c.inDoubtApplied, &d.counter, display.Count(c.watched))
+		c.inDoubtApplied, &d.counter, &d.bank, display.Count(c.watched))
 
 	return d.printMeasurements("proof", map[string]any{"keys": c.keys,
 		"objects": c.keys * int64(demoReplicas), "files": c.files,
@@ -63,7 +67,9 @@ func (d *demo) verifyDisks(ctx context.Context) error {
 		"in_doubt": c.inDoubt, "in_doubt_came": c.inDoubtApplied, "counter": d.counter.sum,
 		"counter_confirmed": d.counter.confirmed.Load(),
 		"counter_in_doubt":  d.counter.inDoubt.Load(),
-		"watched":           c.watched, "watch_events": d.watcher.events})
+		"total":             bankTotal, "snapshots": d.bank.snapshots,
+		"transfers_confirmed": d.bank.confirmed, "transfers_in_doubt": d.bank.inDoubt,
+		"watched": c.watched, "watch_events": d.watcher.events})
 }
 
 // diskComparison is what was found on the disks of all nodes.
@@ -76,6 +82,7 @@ type diskComparison struct {
 
 	keys, watched           int64 // all keys, and those that were compared with the watcher's copy
 	files, acknowledged     int
+	accounts                int
 	inDoubt, inDoubtApplied int // writes in doubt, and how many of them were applied
 }
 
@@ -175,11 +182,13 @@ func (c *diskComparison) next() (more bool, err error) {
 		}
 	}
 
-	if err := c.check(string(user), first.it.Value()); err != nil {
-		return false, err
+	if !cluster.IsCommitKey(user) {
+		if err := c.check(string(user), first.it.Value()); err != nil {
+			return false, err
+		}
+		c.keys++
 	}
 
-	c.keys++
 	for _, x := range c.disks {
 		if x.more && bytes.Equal(x.it.Key(), key) {
 			x.more = x.it.Next()
@@ -189,8 +198,8 @@ func (c *diskComparison) next() (more bool, err error) {
 }
 
 // check compares an object with what was written. An object is the stored form of a key, with its
-// values and their versions. Every key must be the counter, a key of the overwrite phase, an
-// imported file or a write of the clients.
+// values and their versions. Every key must be the counter, an account, a key of the overwrite
+// phase, an imported file or a write of the clients.
 func (c *diskComparison) check(key string, data []byte) error {
 	o, err := version.DecodeObject(data)
 	if err != nil {
@@ -214,6 +223,9 @@ func (c *diskComparison) check(key string, data []byte) error {
 		if want, err = c.root.ReadFile(key); err != nil {
 			return err
 		}
+	} else if balance, ok := c.d.bank.final[key]; ok {
+		c.accounts++
+		want = fmt.Append(nil, balance)
 	} else if w := c.pending[key]; w != nil {
 		delete(c.pending, key)
 		want = []byte(w.value)
@@ -248,6 +260,9 @@ func (c *diskComparison) missing() error {
 			return fmt.Errorf("data loss: %s was acknowledged but is on no node", w.key)
 		}
 		c.inDoubt++
+	}
+	if lost := len(c.d.bank.accounts) - c.accounts; lost != 0 {
+		return fmt.Errorf("data loss: %d accounts are on no node", lost)
 	}
 	if extra := c.d.watcher.keys() - c.watched; extra != 0 {
 		return fmt.Errorf("the watcher's copy has %d keys that are on no node", extra)

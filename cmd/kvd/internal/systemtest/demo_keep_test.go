@@ -52,7 +52,7 @@ func TestDemoKeep(t *testing.T) {
 		}
 	}
 	for _, want := range []string{`"phase":"start"`, `"acknowledged_share":`, `"phase":"overwrite"`,
-		`"phase":"proof"`, `"lost":0`} {
+		`"phase":"proof"`, `"lost":0`, `"total":1024000`} {
 		if !strings.Contains(phases.String(), want) {
 			t.Errorf("no %s in %s", want, phases.String())
 		}
