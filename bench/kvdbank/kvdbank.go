@@ -46,7 +46,12 @@ func (b Bank) Balances(accounts [][]byte) (values [][]byte, _ error) {
 
 // Transfer takes one request, which adds to both balances.
 func (b Bank) Transfer(from, to []byte, amount int64) error {
-	return b.ReadAndTransfer(from, to, amount) // ADD
+	from, to = b.key(from), b.key(to)
+	_, err := b.Client.Transact(b.Context, client.Txn{
+		Checks: []client.Check{{Key: from, If: client.IfAtLeast(amount)}},
+		Writes: []client.TxnWrite{
+			{Key: from, Add: true, By: -amount}, {Key: to, Add: true, By: amount}}})
+	return err
 }
 
 // ReadAndTransfer is Transfer for an application that computes the balances itself. It reads both
