@@ -59,7 +59,7 @@ func (e nativeEndpoint) commit(ctx context.Context, changes []numberChange) erro
 		w, when := client.TxnWrite{Key: []byte(c.key)}, client.IfRevision(c.revision)
 		switch {
 		case c.add != 0:
-			panic("ADD")
+			w.Add, w.By, when = true, int64(c.add), client.IfAtLeast(int64(-c.add))
 		case c.value == 0:
 			w.Delete = true
 		default:
@@ -88,7 +88,7 @@ func (e httpEndpoint) commit(ctx context.Context, changes []numberChange) error 
 		check, write := jsonObject{"key": c.key, "revision": fmt.Sprint(c.revision)}, jsonObject{"key": c.key}
 		switch {
 		case c.add != 0:
-			panic("ADD")
+			write["add"], check = c.add, jsonObject{"key": c.key, "at_least": -c.add}
 		case c.value == 0:
 			write["delete"] = true
 		default:

@@ -273,9 +273,6 @@ func (b *bankTeller) transfer() {
 	receipt := bankAccounts + b.number
 	changes := []numberChange{{key: keys[receipt], revision: reads[receipt].revision, value: b.serial}}
 	adds := b.r.IntN(2) == 0 || reads[accounts[0]].value < amount
-	if adds { // ADD
-		adds, amount = false, min(amount, reads[accounts[0]].value)
-	}
 	for i, by := range []int{-amount, amount} {
 		if at := accounts[i]; adds {
 			changes = append(changes, numberChange{key: keys[at], add: by})
