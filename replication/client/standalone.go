@@ -24,8 +24,8 @@ var errConverted = errors.New(
 // checkFor returns an error if the cluster or standalone node that r describes cannot execute op.
 func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	switch {
-	case !r.IsStandalone && spansPartitions(op) && !c.IsLocal:
-		if !ring.HasNewFeatures(r.Level) {
+	case !r.IsStandalone && op.Txn != nil && !c.IsLocal:
+		if spansPartitions(op) && !ring.HasNewFeatures(r.Level) {
 			return op.Txn.CheckPartition()
 		}
 		return cmp.Or(op.Check(), op.Txn.CheckMessageSize())

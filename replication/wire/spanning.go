@@ -50,12 +50,12 @@ func (t *Txn) checkForCluster() error {
 	switch {
 	case t != nil && t.Step != nil:
 		return t.checkStep()
-	case t == nil || len(t.Writes) == 0 || !t.SpansPartitions():
+	case t == nil || !t.SpansPartitions():
 		return t.check(MaxObjectKeyBytes, MaxObjectValueBytes, MaxTxnKeys, MaxTxnBytes)
 	}
 
 	err := t.check(MaxObjectKeyBytes, MaxObjectValueBytes, MaxSpanningTxnKeys, MaxSpanningTxnBytes)
-	if err != nil {
+	if err != nil || len(t.Writes) == 0 { // a snapshot has no shares
 		return err
 	}
 	if last := &t.Writes[len(t.Writes)-1]; t.RecordsVersions {

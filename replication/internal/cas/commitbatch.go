@@ -142,7 +142,9 @@ func (c *committer) needsRecord(hasWriters bool) bool {
 	}
 
 	needsFirstRecord := hasWriters && !c.isRecordChosen
-	return c.isRecordDue || needsFirstRecord || c.wouldUnblockRequest()
+	// If the home hears of it at once, one record there clears both its entries and its mark.
+	finishesIntent := len(c.finishing) > 0 && c.isOutdated && c.unappliedBytes == 0
+	return c.isRecordDue || needsFirstRecord || finishesIntent || c.wouldUnblockRequest()
 }
 
 // wouldUnblockRequest reports whether a request waits for a key that the next commit record would

@@ -69,7 +69,7 @@ type committer struct {
 	proposals, lastChosen int // the numbers of the last proposed and the last chosen commit record
 
 	intents   []*intent // whose outcome is unknown here, in order of arrival
-	finishing []*intent // committed, and not completely applied
+	finishing []*intent // committed, and still in the chosen record
 	decisions decisionTable
 	// isOutdated means that the last proposed record has an intent or a mark that has ended.
 	isOutdated bool
@@ -115,15 +115,15 @@ func (c *committer) requestRecord() {
 // has left held, or those of the chosen record once all its entries are applied. So it would if the
 // record is outdated. It is meaningful only while no commit record is outstanding.
 func (c *committer) isClearable() bool {
-	hasEnded := len(c.chosenEntries) > 0 || c.isOutdated
+	hasEnded := len(c.chosenEntries)+len(c.finishing) > 0 || c.isOutdated
 	return len(c.held) > 0 || c.decisions.hasDoubts || (hasEnded && c.unappliedBytes == 0)
 }
 
 // isBusy reports whether there is work. A mark alone is none, so that a participant that is down
 // does not prevent evictions.
 func (c *committer) isBusy() bool {
-	return len(c.locks)+len(c.arrivals)+len(c.waiting) > 0 || c.isRecordDue || c.isOutdated ||
-		c.decisions.hasDoubts || c.record.isOutstanding()
+	return len(c.locks)+len(c.arrivals)+len(c.waiting)+len(c.finishing) > 0 || c.isRecordDue ||
+		c.isOutdated || c.decisions.hasDoubts || c.record.isOutstanding()
 }
 
 // add queues a transaction on several keys, or a single-key request whose key has a lock. It

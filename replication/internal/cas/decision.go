@@ -12,7 +12,7 @@ import (
 // The leader of the home coordinates. It opens a decision before the first Prepare, and only an
 // open decision can commit. Decisions are in memory, and end with the round. A leader that has
 // neither a decision nor a mark for a transaction therefore knows, once it has confirmed its round,
-// that the transaction will never commit, or that all its intents have been applied.
+// that the transaction will never commit, or that none of its intents is left.
 
 // decision is a transaction that this leader coordinates.
 type decision struct {

@@ -33,10 +33,9 @@ type intent struct {
 	ticks      int  // calls of Leader.Resend since it was prepared or settled
 	isSettling bool // the caller is asking the home
 
-	finishers []*Request // the Commits, which wait until the writes are applied
-	applied   int        // the leading Writes that are
-	// awaitedRecord is the commit record that must be chosen first, or 0; see committer.proposals.
-	awaitedRecord int
+	// Once it has committed, the Commits wait for a chosen record without it.
+	finishers     []*Request
+	awaitedRecord int // see committer.proposals
 }
 
 // Doubt asks for the outcome of an intent.
@@ -223,15 +222,10 @@ func (c *committer) release(in *intent) {
 func (c *committer) commitIntent(l *Leader, in *intent) {
 	for i := range in.Writes {
 		k := in.locks[i]
-		if k.hasEntry {
-			// A leader that recovers the chosen record applies that older entry again. It must
-			// then still find the mark, so that it applies this write afterwards.
-			in.awaitedRecord = c.proposals + 1
-			if !k.isApplied {
-				c.unappliedBytes -= k.entryBytes()
-			}
-		} else {
+		if !k.hasEntry {
 			c.chosenEntries = append(c.chosenEntries, k)
+		} else if !k.isApplied {
+			c.unappliedBytes -= k.entryBytes()
 		}
 		k.rec = in.Writes[i].Record
 		k.isKnown, k.hasEntry, k.isApplied = true, true, false
@@ -243,6 +237,7 @@ func (c *committer) commitIntent(l *Leader, in *intent) {
 		c.startApply(l, k)
 	}
 	c.release(in)
+	in.awaitedRecord = c.proposals + 1
 	c.finishing = append(c.finishing, in)
 }
 
@@ -263,7 +258,7 @@ func (c *committer) serveOutcome(l *Leader, r *Request) {
 		l.Done = append(l.Done, r)
 	case in != nil:
 		in.finishers = append(in.finishers, r)
-	default: // it has been applied, unless this leader is deposed and has never seen it
+	default: // it has ended, unless this leader is deposed and has never seen it
 		l.completeAfterConfirm("", r)
 	}
 }
@@ -286,19 +281,13 @@ func findIntent(all []*intent, id uint64) *intent {
 	return nil
 }
 
-// completeFinished completes the Commits whose writes are in their registers, or have been replaced
-// by a later commit record. The home may then forget its mark, because a leader that recovers the
-// intent, and is told to abort it, loses nothing.
+// completeFinished completes the Commits whose intents no leader can recover any more. Only then
+// may the home forget its mark: a Settle would otherwise abort an intent that a still later leader
+// commits again, if it finds the mark in the home's stored record.
 func (c *committer) completeFinished(l *Leader) {
 	c.finishing = slices.DeleteFunc(c.finishing, func(in *intent) bool {
 		if c.lastChosen < in.awaitedRecord {
 			return false
-		}
-		for ; in.applied < len(in.Writes); in.applied++ {
-			k := in.locks[in.applied]
-			if k.hasEntry && !k.isApplied && k.rec.Version == in.Writes[in.applied].Version {
-				return false
-			}
 		}
 		l.Done = append(l.Done, in.finishers...)
 		return true

@@ -14,8 +14,9 @@
 //  3. It decides: one commit record of the home has the home's own share, and a mark. This is the
 //     commit point, so the response follows. It is noted like that of any write, so a client that
 //     loses the coordinator finds the outcome by an ordinary inquiry; see package attempt.
-//  4. It sends a Commit to the other partitions, and forgets the mark once all have applied their
-//     writes. A new leader of the home does so for the marks that it recovers.
+//  4. It sends a Commit to the other partitions, and forgets the mark once each has chosen a
+//     commit record without its intent. A new leader of the home does so for the marks that it
+//     recovers.
 //
 // Any failure before the mark is proposed aborts the try. Afterwards the coordinator sends no
 // Abort, because a later leader may still find the mark.

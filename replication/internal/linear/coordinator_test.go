@@ -1,0 +1,61 @@
+package linear_test
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"kvd/replication/internal/linear"
+	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/fixture"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// endRound makes the leader of key's partition lose what it has only in memory.
+func endRound(s *sim.Cluster, key string) {
+	for _, n := range s.Nodes {
+		for l := range linear.Leaders(n.ShardOf(key).Linear) {
+			if l.Partition == ring.PartitionOf([]byte(key)) {
+				l.End()
+			}
+		}
+	}
+}
+
+// If a stored intent outlived the mark in the home's memory, one leader would abort it, and the next
+// could find the stored mark and apply it again.
+func TestRecoveredMarkDoesNotUndoALaterWrite(t *testing.T) {
+	s, owners := sim.CommitCluster(t)
+	const home, other = "atomic/{h}", "atomic/{k}"
+	n := owners[0]
+	s.MustCommit(t, n, fixture.CommitWrites("first", home, other))
+	s.RunFor(2 * time.Second)
+	s.MustCommit(t, n, fixture.CommitWrites("second", home, other))
+	s.RunFor(30 * time.Millisecond)
+	endRound(s, other)
+	if _, err := s.Change(n, other, wire.Change{Value: []byte("later")}); err != nil {
+		t.Fatal(err)
+	}
+	endRound(s, other)
+	endRound(s, home)
+	s.WantValue(t, n, home, "second")
+	s.WantValue(t, n, other, "later")
+	s.RunFor(3 * time.Second)
+	s.WantValue(t, n, other, "later")
+}
+
+func TestFailedCheckOfALargeTransactionIsNamed(t *testing.T) {
+	s, owners := sim.CommitCluster(t)
+	txn := fixture.CommitWrites("v", "atomic/{h}").Txn
+	txn.Home = txn.Writes[0].Key
+	for i := range wire.MaxTxnKeys + 1 {
+		txn.Checks = append(txn.Checks, wire.Check{Key: fmt.Appendf(nil, "atomic/{%d}", i%2), If: wire.IfAbsent})
+	}
+	txn.Checks[wire.MaxTxnKeys].If = wire.IfPresent
+	_, err := s.CallRaw(owners[0], wire.NewTransact(txn))
+	if failed, ok := errors.AsType[*wire.CheckError](err); !ok || failed.Index != wire.MaxTxnKeys {
+		t.Errorf("got %v", err)
+	}
+}
