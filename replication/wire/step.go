@@ -11,9 +11,13 @@ import (
 // cluster may send one. Its encoding is:
 //
 //	kind u8 | id u64 | if Prepare: home u16 | age uvarint | now uvarint | may wait u8
+//	| if Settle: for caches u8
 type Step struct {
 	Kind StepKind
 	ID   uint64 // of one try of the transaction
+
+	// IsForCaches lets a Settle pass a loss in the home, as the transaction itself may have.
+	IsForCaches bool
 
 	// The other fields are for Prepare and Decide.
 
@@ -59,6 +63,9 @@ func (s *Step) Locks() bool { return s != nil && s.Kind <= Prepare }
 
 func (s *Step) appendTo(dst []byte) []byte {
 	dst = binary.LittleEndian.AppendUint64(append(dst, byte(s.Kind)), s.ID)
+	if s.Kind == Settle {
+		return append(dst, flagIf(s.IsForCaches, 1))
+	}
 	if s.Kind != Prepare {
 		return dst
 	}
@@ -75,7 +82,9 @@ func (d *Decoder) step() *Step {
 		s.Age = d.Uvarint()
 		s.Now = d.time()
 		s.MayWait = d.flag(1)
-	case Commit, Abort, Settle:
+	case Settle:
+		s.IsForCaches = d.flag(1)
+	case Commit, Abort:
 		// These have no further fields.
 	default:
 		d.Fail("unknown step")

@@ -139,7 +139,8 @@ func FuzzDecodeTxn(f *testing.F) {
 	f.Add(NewTransact(sampleTxn).Encode())
 	f.Add(NewTransact(&Txn{}).Encode())
 	f.Add(NewTransact(&Txn{Home: txnA, AnyCheck: true, RecordsVersions: true, Step: &Step{Kind: Settle}}).Encode())
-	f.Add(NewTransact(&Txn{Reads: [][]byte{txnA}, Step: &Step{Prepare, 1, 2, 3, 4, true}}).Encode())
+	f.Add(NewTransact(&Txn{Reads: [][]byte{txnA},
+		Step: &Step{Kind: Prepare, ID: 1, Home: 2, Age: 3, Now: 4, MayWait: true}}).Encode())
 	f.Add((&Op{Kind: KindInvoke, Key: txnA, Value: txnB}).Encode())
 	f.Add(AppendTxnResult(nil, &sampleResult)[1:])
 	f.Add(AppendOpWriteError(nil, &CheckError{TxnResult: sampleResult}))

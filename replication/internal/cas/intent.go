@@ -4,7 +4,6 @@ import (
 	"errors"
 	"slices"
 
-	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -36,12 +35,6 @@ type intent struct {
 	// Once it has committed, the Commits wait for a chosen record without it.
 	finishers     []*Request
 	awaitedRecord int // see committer.proposals
-}
-
-// Doubt asks for the outcome of an intent.
-type Doubt struct {
-	ID   uint64
-	Home ring.Partition
 }
 
 const (
@@ -313,11 +306,11 @@ func (c *committer) watchIntents(l *Leader) {
 func (in *intent) settle(l *Leader) {
 	if !in.isSettling {
 		in.isSettling = true
-		l.Doubts = append(l.Doubts, Doubt{in.ID, in.Home})
+		l.Doubts = append(l.Doubts, &in.Intent)
 	}
 }
 
-// Settled delivers the result of the Settle for a Doubt.
+// Settled delivers the result of the Settle for an intent in Leader.Doubts.
 func (l *Leader) Settled(id uint64, err error, now int64) {
 	c := &l.commits
 	if in := findIntent(c.intents, id); in != nil {

@@ -95,7 +95,7 @@ type Leader struct {
 	Committed []Mark
 	// Doubts has the intents that have waited too long. The caller must send a Settle to the home
 	// of each, and then call [Leader.Settled].
-	Doubts []Doubt
+	Doubts []*Intent
 
 	gen          uint64                // highest purge generation that an acceptor has reported
 	highestRound uint64                // highest round that this node has seen

@@ -228,7 +228,7 @@ func TestIntentOutlastsEverySettleWithoutAnOutcome(t *testing.T) {
 	for _, err := range []error{wire.ErrLocked, &wire.UnavailableError{Need: 2}, wire.ErrInDoubt, nil} {
 		p.wantWaiting(read)
 		p.Doubts = nil
-		if p.tick(); !slices.Equal(p.Doubts, []Doubt{{1, 1}}) {
+		if p.tick(); len(p.Doubts) != 1 || p.Doubts[0].ID != 1 || p.Doubts[0].Home != 1 {
 			t.Fatalf("the leader asks about %v", p.Doubts)
 		}
 		p.settled(1, err)

@@ -3,6 +3,7 @@ package core
 import (
 	"kvd/replication/ring"
 	"kvd/replication/wire"
+	"slices"
 )
 
 // A cluster member gives a write of a cache bucket its default TTL before a replication mode sees
@@ -45,10 +46,23 @@ func (c *Core) CacheWriters(req []byte) []ring.NodeID {
 	_, isCached := caches.Of(op.Key)
 	// op is a private copy, so only the result of applyDefaultTTL matters. The writes of an
 	// invocation are not known in advance.
-	if applyDefaultTTL(caches, &op) || (op.Kind == wire.KindInvoke && isCached) {
-		return c.Env.Replica.Placement().Writers(ring.PartitionOf(op.Key))
+	if !applyDefaultTTL(caches, &op) && (op.Kind != wire.KindInvoke || !isCached) {
+		return nil
 	}
-	return nil
+
+	place := c.Env.Replica.Placement()
+	if op.Txn == nil {
+		return place.Writers(ring.PartitionOf(op.Key))
+	}
+	var writers []ring.NodeID
+	for i := range op.Txn.Writes {
+		for _, id := range place.Writers(ring.PartitionOf(op.Txn.Writes[i].Key)) {
+			if !slices.Contains(writers, id) {
+				writers = append(writers, id)
+			}
+		}
+	}
+	return writers
 }
 
 // applyDefaultTTL gives the puts of op that have no expiry the TTL of their bucket. It reports

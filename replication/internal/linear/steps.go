@@ -37,6 +37,7 @@ func (l *leaderOp) followUp(e *env.Env) {
 	for _, d := range l.leader.Doubts {
 		e.Counts.TxnSettles++
 		settle := twophase.NewStep(wire.Settle, d.ID, d.Home)
+		settle.Step.IsForCaches = isOnlyForCaches(e, d)
 		l.mode.sendStep(settle, e.Now.Since+stepTimeout, func(response []byte) {
 			_, err := wire.DecodeResponse(response)
 			l.leader.Settled(d.ID, err, e.Clocks.ExpiryTime())
@@ -93,12 +94,20 @@ func (f *finishOp) conclude(e *env.Env) {
 }
 
 // passesLoss reports whether a request may run in a partition whose loss no operator has accepted.
-// A Settle may not, because the disk with the mark may return.
+// A Settle for durable keys may not, because the disk with the mark may return.
 func passesLoss(e *env.Env, op *wire.Op) bool {
 	if op.Txn != nil && op.Txn.Step != nil && !op.Txn.Step.Locks() {
-		return op.Txn.Step.Kind != wire.Settle
+		return op.Txn.Step.Kind != wire.Settle || op.Txn.Step.IsForCaches
 	}
 	return e.IsOnlyForCaches(op)
+}
+
+func isOnlyForCaches(e *env.Env, in *cas.Intent) bool {
+	keys := slices.Clip(in.Reads)
+	for i := range in.Writes {
+		keys = append(keys, in.Writes[i].Key)
+	}
+	return e.IsOnlyForCaches(wire.NewTransact(&wire.Txn{Reads: keys}))
 }
 
 // isLostCommit reports whether a Commit has found no intent in a partition that may have lost it.

@@ -90,6 +90,16 @@ func (st *objectStore) appendEntries(dst []feed.Entry, wallMillis int64, c *chan
 	}
 	rec, _ := cas.RecordOf(c.next)
 	commit, _ := cas.DecodeCommit(rec.Value) // checkCommit has decoded it
+	if len(commit.Intents) > 0 {
+		// Every record repeats a waiting intent, which may be large. Its first entries suffice,
+		// because a watcher's read waits for it.
+		old, _ := cas.RecordOf(c.old)
+		before, _ := cas.DecodeCommit(old.Value)
+		commit.Intents = slices.DeleteFunc(commit.Intents, func(in cas.Intent) bool {
+			isSame := func(b cas.Intent) bool { return b.ID == in.ID }
+			return slices.ContainsFunc(before.Intents, isSame)
+		})
+	}
 	for _, w := range commit.Writes() {
 		if st.journal.Covers(w.Key) {
 			dst = append(dst, feed.NewChange(wallMillis, w.Key, nil, nil))
