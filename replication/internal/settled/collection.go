@@ -29,6 +29,7 @@ type collection struct {
 	hedgeAt       time.Duration // env.Never after the hedge
 	giveUpAt      time.Duration // on the peers
 	began, latest time.Duration // latest leaves half of the time to the ordinary reads
+	probedAt      time.Duration // when the local replica got its last probes
 
 	// first is the initial memory of the slices above. It suffices for one key.
 	first struct {
@@ -131,7 +132,7 @@ func (c *collection) begin(e *env.Env) {
 	}
 	c.place = e.Place
 	c.caches = c.reader.Caches()
-	c.began, c.latest = e.Now.Since, env.Never
+	c.began, c.probedAt, c.latest = e.Now.Since, e.Now.Since, env.Never
 	isEnabled := ring.HasNewFeatures(e.Level()) && !e.Off.Settled && !e.IsReverted()
 	isSlow := e.IsSuspect(e.Self)
 	for i := range c.items {
@@ -345,6 +346,9 @@ func (c *collection) probe(e *env.Env, fromDisk bool) {
 	if len(c.ready) == 0 {
 		return
 	}
+	if !fromDisk {
+		c.probedAt = e.Now.Since
+	}
 	var memory *replica.ProbeWork
 	if !c.hasProbed {
 		memory, c.hasProbed = &c.first.work, true
@@ -512,11 +516,11 @@ func (c *collection) Wake(e *env.Env) {
 			}
 		}
 	}
-	isDiskLate := now >= min(c.began+c.diskTimeout(e), c.latest)
+	isDiskLate := now >= min(c.probedAt+c.diskTimeout(e), c.latest)
 	for i := range c.items {
 		it := &c.items[i]
 		if it.isLocal && it.missing <= 0 { // it waits for the local replica
-			if !it.isDecided && now >= c.began+slowProbe {
+			if !it.isDecided && now >= c.probedAt+slowProbe {
 				c.reader.Backoff.pause(now)
 			}
 			if !it.isDecided && isDiskLate {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -77,7 +78,10 @@ func (x *Executor) trySnapshot(ctx context.Context, c *frontend.Command, a snaps
 
 // maxSnapshotKeys limits the keys of the snapshots in flight. A snapshot cannot be narrowed to fit
 // the frontend.Window, so the rest of a burst waits before its timeout begins.
-const maxSnapshotKeys = 8192
+const (
+	maxSnapshotKeys = 8192
+	maxSnapshotTurn = 2 * time.Second
+)
 
 // timeoutFor returns the time for a request whose keys the node may have to process a few at a
 // time.
@@ -102,7 +106,11 @@ func (x *Executor) takeSnapshot(ctx context.Context, c *frontend.Command, a snap
 	if err := x.awaitTurn(ctx, x.snapshotKeys, turn); err != nil {
 		return nil, err
 	}
-	defer x.snapshotKeys.Release(turn)
+	// One that waits for a locked key or a failed partition causes no load, and must not keep the
+	// snapshots of other keys waiting.
+	release := sync.OnceFunc(func() { x.snapshotKeys.Release(turn) })
+	defer release()
+	defer time.AfterFunc(maxSnapshotTurn, release).Stop()
 
 	began := time.Now()
 	deadline := began.Add(timeoutFor(len(c.Keys)))
