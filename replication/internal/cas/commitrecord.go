@@ -11,6 +11,7 @@ import (
 	"kvd/replication/fields"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 )
 
 // commitKeyPrefix starts the keys of all commit records. It is part of the stored data.
@@ -45,6 +46,17 @@ var commitKeys = sync.OnceValue(func() *[ring.Partitions][]byte {
 type CommitEntry struct {
 	Key []byte
 	Record
+}
+
+// Overlay returns the state of a key, given its stored object and that of its entry. It compares
+// versions and not positions, because an older value gets a later position whenever it is proposed.
+// A key that is not stored has the version 0.
+func Overlay(stored, entry version.Object) version.Object {
+	written, _ := RecordOf(entry)
+	if have, ok := RecordOf(stored); ok && have.Version < written.Version {
+		return entry
+	}
+	return stored
 }
 
 // Commit is the content of a commit record, apart from its floors.

@@ -181,13 +181,7 @@ func (m *merge) mergeKeys(part ring.Partition) error {
 		}
 
 		if len(m.committed) > 0 && bytes.Equal(m.committed[0].Key, key) {
-			// The commit record's write may not have reached the key yet. Versions are compared
-			// instead of positions, because an older value gets a later position whenever it is
-			// proposed again. If no source has the key, merged is empty. RecordOf then succeeds
-			// with the version 0, so the write applies.
-			if stored, ok := cas.RecordOf(merged); ok && stored.Version < m.committed[0].Version {
-				merged = m.committed[0].Object()
-			}
+			merged = cas.Overlay(merged, m.committed[0].Object()) // it may not have reached the key
 			m.committed = m.committed[1:]
 		}
 
