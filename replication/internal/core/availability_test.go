@@ -158,6 +158,7 @@ type availabilityCase struct {
 	roundTrip   time.Duration
 	// contendedBucket, if set, has concurrent writers of one key from the change on.
 	contendedBucket string
+	isTwoPhase      bool // the clients send only twoPhaseKinds
 }
 
 func (c availabilityCase) String() string {
@@ -210,7 +211,11 @@ func (c availabilityCase) run(t testing.TB, seed uint64) *sim.Cluster {
 		a.entries = members[2:]
 		s.Net.After(warmUp+c.changeAfter, func() { s.RetryChange(ring.Change{Do: ring.Remove, Node: members[1].ID}) })
 	}
-	for _, kind := range requestKinds {
+	kinds := requestKinds
+	if c.isTwoPhase {
+		kinds = twoPhaseKinds
+	}
+	for _, kind := range kinds {
 		for _, bucket := range kind.buckets {
 			a.startClient(kind, bucket)
 		}
@@ -269,6 +274,21 @@ func TestOneFaultyNodeFailsNoRequest(t *testing.T) {
 					t.Error(s.Failure)
 				}
 			})
+		}
+	}
+}
+
+// Each transaction needs the leaders of four partitions, so most depend on the faulty node.
+func TestOneFaultyNodeFailsNoTransactionAcrossPartitions(t *testing.T) {
+	for _, fault := range nodeFaults {
+		isSample := slices.Contains([]string{"crash", "pause", "isolation"}, fault.name)
+		for _, c := range []availabilityCase{{nodes: 3, roundTrip: localRoundTrip},
+			{nodes: 5, roundTrip: localRoundTrip, change: ring.Join, changeAfter: time.Second},
+			{nodes: 5, roundTrip: 80 * time.Millisecond}} {
+			c.fault, c.isTwoPhase = fault, true
+			if ring.Partitions < 1024 || isSample && (c.nodes == 3 || testform.RunsSlowTests()) {
+				t.Run(fmt.Sprint(c, c.roundTrip), func(t *testing.T) { c.check(t, 1) })
+			}
 		}
 	}
 }

@@ -3,7 +3,9 @@ package core_test
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"kvd/lsm"
@@ -49,6 +51,10 @@ var requestKinds = []requestKind{
 	{"increment", atomicBuckets, wire.Op{Kind: wire.KindChange, Make: wire.Change{Do: wire.DoAdd, By: 1}}},
 	{"transaction", atomicBuckets, wire.Op{Kind: wire.KindTransact}},
 }
+
+// twoPhaseKinds are transactions across partitions. The clients of each kind use the same keys.
+var twoPhaseKinds = slices.Repeat([]requestKind{
+	{"two-phase commit", atomicBuckets, wire.Op{Kind: wire.KindTransact}}}, 4)
 
 // contendedPut is sent by several clients to the same key, without a pause, so that many of the
 // writes need a second round. The key changes often, because the simulator's checks take time with
@@ -100,6 +106,10 @@ func (c *oneShotClient) request(key string) *wire.Op {
 	case wire.KindBatch:
 		op.Value, op.Others = []byte(value), []wire.Write{{Key: []byte(key + "+"), Value: []byte(value + "+")}}
 	case wire.KindTransact:
+		if c.kind.name == twoPhaseKinds[0].name {
+			untagged := strings.NewReplacer("{", "", "}", "").Replace(key)
+			return fixture.CommitWrites(value, key, untagged+"a", untagged+"b", untagged+"c")
+		}
 		return fixture.CommitWrites(value, key, key+"+")
 	}
 	return &op

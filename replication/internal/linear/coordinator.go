@@ -2,11 +2,13 @@ package linear
 
 import (
 	"errors"
+	"slices"
 	"time"
 
 	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/twophase"
 	"kvd/replication/internal/member/env"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -18,6 +20,8 @@ type coordinator struct {
 	plan  *twophase.Plan
 	age   uint64
 	tries int
+	// outages counts the times that the transaction has continued after an unavailable partition.
+	outages int
 
 	try       *twophase.Try // the last one
 	isRunning bool          // it has not been ended
@@ -32,6 +36,7 @@ const (
 	ageRandomBits = 22
 	// maxRetryPause limits the pause between two tries, which follows the duration of the last.
 	maxRetryPause = 200 * time.Millisecond
+	maxOutages    = 3
 )
 
 // barrier returns a request without keys. It completes once the local leader serves its round.
@@ -156,6 +161,10 @@ func (c *coordinator) Fail(err error, response []byte) {
 		c.updateHolds(e, c.plan.Home(), nil, err) // in place of the Decide
 	}
 	failed, isCheck := errors.AsType[*wire.CheckError](err)
+	if c.outlasts(e, err) {
+		c.Retry(false)
+		return
+	}
 	if !isCheck {
 		c.respond(e, response)
 		return
@@ -181,6 +190,19 @@ func (c *coordinator) Fail(err error, response []byte) {
 			c.respond(e, response)
 		}
 	})
+}
+
+// outlasts reports whether the transaction should continue after err, because a partition was
+// unavailable although this node reaches a majority of each. That happens while a leader changes.
+// c may be nil.
+func (c *coordinator) outlasts(e *env.Env, err error) bool {
+	if _, is := errors.AsType[*wire.UnavailableError](err); !is || c == nil {
+		return false
+	}
+	c.outages++
+	isCutOff := func(p ring.Partition) bool { return e.LacksQuorum(p) || !e.QuorumReplies(p) }
+	return c.outages <= maxOutages &&
+		!slices.ContainsFunc(twophase.NewPlan(c.op.Txn, c.part).Participants(), isCutOff)
 }
 
 // intercept handles the results of the local leader that only continue the coordination. It reports

@@ -80,6 +80,9 @@ func (e *Env) AcceptResignation(owner ring.NodeID, part ring.Partition, sent tim
 	if !e.hasQuorumWithout(part, isExcluded) {
 		return false
 	}
-	e.Link(owner).resignedUntil.raise(e.Now.Since + suspectTime)
+	e.Avoid(owner)
 	return true
 }
+
+// Avoid makes a peer suspect for a while, so that other owners are asked to lead its partitions.
+func (e *Env) Avoid(id ring.NodeID) { e.Link(id).resignedUntil.raise(e.Now.Since + suspectTime) }
