@@ -91,7 +91,10 @@ func (r *casOp) awaitsReadHolds(e *env.Env) bool {
 		return false
 	}
 	limit := (r.deadline - r.began) / 2
-	if r.from.Node != "" {
+	if r.coordinator != nil {
+		// It may wait for intents as long anyway, and a snapshot would wait for its own in turn.
+		r.wasDeferred = true
+	} else if r.from.Node != "" {
 		limit = min(limit, maxForwardedWait)
 	}
 	id := r.id
