@@ -17,10 +17,10 @@ type trio struct {
 	t         *testing.T
 	acceptors [3]AcceptorState
 	records   [3]map[string]Record
-	// away and full are the acceptors that get no messages, and those that refuse each Accept.
-	away, full set
-	loses      func(*Message) bool // may be nil
-	done       map[*Request]bool
+	// unreachable and full are the acceptors that get no messages, and those that refuse each Accept.
+	unreachable, full set
+	loses             func(*Message) bool // may be nil
+	done              map[*Request]bool
 }
 
 // newTrio returns a partition whose keys a and b have the value "old".
@@ -52,7 +52,7 @@ func (p *trio) run() {
 		p.Sends = p.Sends[1:]
 		for i, id := range names[:3] {
 			isAddressed := (s.To == "" || s.To == id) && !slices.Contains(s.Except, id)
-			if isAddressed && p.away>>i&1 == 0 && (p.loses == nil || !p.loses(&s.Message)) {
+			if isAddressed && p.unreachable>>i&1 == 0 && (p.loses == nil || !p.loses(&s.Message)) {
 				response := p.respond(i, &s.Message)
 				p.Receive(id, &response, 0)
 			}
@@ -381,13 +381,13 @@ func TestMarkOutlivesAnOlderEntryOfTheSameKey(t *testing.T) {
 func TestKeyOfARecoveredIntentIsNotLearned(t *testing.T) {
 	p := newTrio(t)
 	p.get("a")
-	p.away = 0b110
+	p.unreachable = 0b110
 	p.wantWaiting(p.put("a", "stranded"))
-	p.away = 0b001
+	p.unreachable = 0b001
 	p.elect()
 	p.want(p.prepare(1, checksOld("a")), nil)
 
-	p.away = 0b100
+	p.unreachable = 0b100
 	p.elect()
 	read := p.get("a")
 	p.tick()

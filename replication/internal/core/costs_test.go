@@ -11,6 +11,7 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -49,6 +50,13 @@ var ordinaryRequests = []struct {
 	{"pipeline of 16 writes", costPipeline},
 }
 
+// costTransaction writes two keys, which have one or two hash tags.
+func costTransaction(i, tags int) [][]wire.Op {
+	tag := (i + (tags-1)*(1+i/16%15)) % 16
+	return [][]wire.Op{{*fixture.CommitWrites(string(make([]byte, 200)),
+		fmt.Sprintf("atomic/{%d}%d", i%16, i%10), fmt.Sprintf("atomic/{%d}%d", tag, 10+i%10))}}
+}
+
 func costPipeline(i int) [][]wire.Op {
 	ops := make([]wire.Op, 16)
 	for tag := range ops {
@@ -69,18 +77,13 @@ func TestCostTable(t *testing.T) {
 	}
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // a sync.Pool has a cache for each processor
 	for _, nodes := range []int{3, 9} {
-		s := sim.AtomicCluster(t, nodes, 3)
-		for _, n := range s.Nodes {
-			// The simulator looks for tombstones every 10 ms, which would outweigh the requests.
-			n.Core.Env.Config.CollectInterval = time.Minute
+		s := costCluster(t, nodes)
+		for others, name := range []string{"one tag", "two tags"} {
+			costs.Check(t, fmt.Sprintf("cluster, transaction on %s, %d healthy nodes", name, nodes),
+				countCosts(t, s, func(i int) [][]wire.Op { return costTransaction(i, 1+others) }))
 		}
-		sendRequests(t, s, func(i int) [][]wire.Op {
-			steps := costPipeline(i) // elects the leaders
-			for key := i; key < costKeys; key += costRequests {
-				steps[0] = append(steps[0], costPut(key))
-			}
-			return steps
-		})
+
+		s = costCluster(t, nodes)
 		for _, state := range []string{"healthy", "slow"} {
 			if state == "slow" {
 				s.Throttle(250*time.Millisecond, time.Second)
@@ -91,6 +94,22 @@ func TestCostTable(t *testing.T) {
 			}
 		}
 	}
+}
+
+func costCluster(t *testing.T, nodes int) *sim.Cluster {
+	s := sim.AtomicCluster(t, nodes, 3)
+	for _, n := range s.Nodes {
+		// The simulator looks for tombstones every 10 ms, which would outweigh the requests.
+		n.Core.Env.Config.CollectInterval = time.Minute
+	}
+	sendRequests(t, s, func(i int) [][]wire.Op {
+		steps := costPipeline(i) // elects the leaders
+		for key := i; key < costKeys; key += costRequests {
+			steps[0] = append(steps[0], costPut(key))
+		}
+		return steps
+	})
+	return s
 }
 
 func countCosts(t *testing.T, s *sim.Cluster, request costRequest) costs.Counts {

@@ -8,6 +8,7 @@ import (
 
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/cas"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
@@ -168,6 +169,19 @@ func TestCurrentWatcherHasWritesOfCommitRecord(t *testing.T) {
 	if slices.ContainsFunc(owners, func(n *sim.Node) bool { return n.Has(sim.CommitA) }) {
 		t.Error("the writes have been applied, so the watcher did not need the commit record")
 	}
+}
+
+// The same holds for an intent whose transaction has been acknowledged in another partition.
+func TestCurrentWatcherHasWritesOfIntent(t *testing.T) {
+	s, w := watchedCluster(t, "atomic")
+	s.Loses = func(_, _ *sim.Node, message []byte) bool {
+		m := must(env.DecodeMessage(message))
+		step := sim.StepOf(&m)
+		return step != nil && step.Kind == wire.Commit
+	}
+	s.Setup.Transactions = true
+	s.MustCommit(t, s.Nodes[0], fixture.CommitWrites("v", s.KeyLedBy(s.Nodes[0]), s.KeyLedBy(s.Nodes[1])))
+	wantCopy(t, s, w, 42)
 }
 
 // replaceAllNodes moves all data to three new nodes, one after the other.

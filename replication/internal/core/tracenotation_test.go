@@ -2,6 +2,7 @@ package core_test
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -101,8 +102,24 @@ func record(key []byte, r cas.Record) string {
 	if r.At == 0 {
 		return fmt.Sprintf("%s has no record", key)
 	}
+	if cas.IsCommitKey(key) {
+		return commitRecord(key, r)
+	}
 	return fmt.Sprintf("%s = %s v%v%s", key, value(r.Value, r.Deleted), r.Version,
 		when(r.At != r.Version, " proposed again at %v", r.At))
+}
+
+func commitRecord(key []byte, r cas.Record) string {
+	c := must(cas.DecodeCommit(r.Value))
+	entries := func(all []cas.CommitEntry) string {
+		return list(each(all, func(e cas.CommitEntry) string { return record(e.Key, e.Record) })...)
+	}
+	intents := each(c.Intents, func(in cas.Intent) string {
+		return fmt.Sprintf("intent (%s) with home %d", entries(in.Writes), in.Home)
+	})
+	marks := each(c.Marks, func(m cas.Mark) string { return fmt.Sprint("mark for ", m.Parts) })
+	return fmt.Sprintf("commit record %d: %s", ring.PartitionOf(key),
+		cmp.Or(list(entries(c.Entries), list(intents...), list(marks...)), "empty"))
 }
 
 func value(v []byte, isTombstone bool) string {
@@ -128,6 +145,8 @@ func (f *notation) request(op *wire.Op) (kind, fields string) {
 	switch op.Kind {
 	case wire.KindRead:
 		return "get", key
+	case wire.KindTransact:
+		return transaction(op.Txn)
 	case wire.KindChange:
 		return "put", list(key+" = "+value(op.Make.Value, false), when(op.Make.At == 0, "if absent"),
 			when(op.Make.At != 0, "if v%v", cas.At(op.Make.At)))
@@ -143,6 +162,19 @@ func (f *notation) request(op *wire.Op) (kind, fields string) {
 	return "put", list(key+" = "+value(op.Value, false), context)
 }
 
+var stepKinds = map[wire.StepKind]string{wire.Prepare: "Prepare", wire.Commit: "Commit", wire.Abort: "Abort",
+	wire.Settle: "Settle"}
+
+func transaction(t *wire.Txn) (kind, fields string) {
+	fields = list(each(t.Writes, func(w wire.TxnWrite) string {
+		return fmt.Sprintf("%s = %s", w.Key, value(w.Value, w.Delete))
+	})...)
+	if t.Step == nil {
+		return "transact", fields
+	}
+	return stepKinds[t.Step.Kind], cmp.Or(fields, fmt.Sprint("in partition ", ring.PartitionOf(t.Home)))
+}
+
 func (f *notation) response(op *wire.Op, response []byte) (kind, fields string) {
 	body, err := wire.DecodeResponse(response)
 	if unmet, ok := errors.AsType[*wire.ConditionError](err); ok {
@@ -150,6 +182,11 @@ func (f *notation) response(op *wire.Op, response []byte) (kind, fields string) 
 	}
 	if err != nil {
 		return "error", err.Error()
+	}
+	if op.Kind == wire.KindTransact {
+		return "ok", list(each(must(wire.DecodeTxnResult(body)).Writes, func(w wire.KeyState) string {
+			return fmt.Sprintf("v%v", cas.At(w.Version))
+		})...)
 	}
 	if op.Kind == wire.KindChange {
 		return "ok", fmt.Sprintf("v%v", cas.At(must(wire.DecodeOutcome(body)).Version))
@@ -327,6 +364,8 @@ func (f *notation) paxos(m cas.Message) (kind, fields string) {
 		return "refused", fmt.Sprintf("round %d, verdict %d", m.Round, m.Verdict)
 	case m.Kind == cas.Confirm:
 		fields = "long form"
+	case m.Kind == cas.Learn && cas.IsCommitKey(m.Key):
+		fields = fmt.Sprint("commit record ", ring.PartitionOf(m.Key))
 	case m.Kind == cas.Learn:
 		fields = string(m.Key)
 	case m.Kind == cas.Accept || m.Kind == cas.Learned:

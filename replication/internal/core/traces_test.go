@@ -10,6 +10,7 @@ import (
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
+	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -276,6 +277,47 @@ func TestTraceLeaderChange(t *testing.T) {
 	tr.wantOrder("n1 * confirm", "* n1 refused", "n1 * confirm long form", "* n1 refused to n2", "n1 n2 forward",
 		"n1 client ok", "n1 n2 promised")
 	tr.end("leader-change.txt")
+}
+
+func TestTraceTwoPhaseCommit(t *testing.T) {
+	tr := newTracer(t, sim.Setup{Nodes: 3, CAS: true}, "")
+	n1, n2, n3 := tr.Nodes[0], tr.Nodes[1], tr.Nodes[2]
+	a, b := tr.KeyLedBy(n1), tr.KeyLedBy(n2)
+	transact := func(value string) {
+		_, err := tr.call(n1, fixture.CommitWrites(value, a, b))
+		tr.want(err == nil, "the transaction commits: %v", err)
+	}
+	transact("0")
+	tr.RunFor(time.Second)
+	tr.begin("A transaction across partitions", background...)
+
+	tr.say(`n1 leads the partition of the first key, the home, and so coordinates. n2 leads the other one. It stores
+		its write as an intent in its commit record, which locks the key. n1 then stores its own write and a mark in
+		the commit record of the home. That commits the transaction, after two syncs. The rest does not delay the
+		client: both leaders apply their writes to the keys.`)
+	transact("1")
+	tr.wantOrder("n1 n2 forward Prepare", "n2 * accept intent", "n2 n1 forwarded ok", "n1 * accept mark",
+		"n1 client ok", "n1 n2 forward Commit", "n2 * accept "+b, "n2 n1 forwarded ok")
+
+	tr.say(`Once n2 has responded to the Commit, the mark is no longer needed. The next commit records omit it and the
+		intent. These partitions are idle, so their leaders write empty ones.`)
+	tr.until("both records are empty", func() bool { return tr.count("* disk synced empty") == 6 })
+	tr.settle()
+
+	tr.say(`The next transaction is left out up to its response. Then n1 crashes, before its Commit has arrived. A get
+		of the locked key waits at n2, which sends a Settle to the home. Another owner takes that over and finds the
+		mark, so n2 applies its intent.`)
+	tr.isMuted = true
+	tr.Loses = func(from, _ *sim.Node, message []byte) bool {
+		m := must(env.DecodeMessage(message))
+		return from == n1 && sim.StepOf(&m) != nil && sim.StepOf(&m).Kind == wire.Commit
+	}
+	transact("2")
+	n1.Crash()
+	tr.isMuted = false
+	tr.get(n3, b, "2")
+	tr.wantOrder("n3 n2 forward get", "* * promise", "* * learned mark", "n2 n3 accept "+b, "n3 client ok")
+	tr.end("two-phase-commit.txt")
 }
 
 // newJoinTracer returns three nodes that store the key "cart", and a fourth one that is not a member.
