@@ -329,8 +329,8 @@ func TestMarkOfAFailedRecordIsInDoubtUntilTheNextOne(t *testing.T) {
 	}
 }
 
-// Afterwards the home forgets its mark, so a later leader is told that the intent is aborted.
-func TestCommitWaitsUntilTheWritesAreApplied(t *testing.T) {
+// Afterwards the home forgets its mark, so no later leader may find the intent.
+func TestCommitWaitsForARecordWithoutTheIntent(t *testing.T) {
 	p := newTrio(t)
 	p.want(p.prepare(1, writesNew("a")), nil)
 	p.loses = acceptsOf("a")
@@ -340,13 +340,13 @@ func TestCommitWaitsUntilTheWritesAreApplied(t *testing.T) {
 	p.Resend()
 	p.loses = acceptsOf(string(CommitKey(0)))
 	p.tick()
+	p.wantWaiting(commit)
+	p.loses = nil
+	p.tick()
 	p.want(commit, nil)
 
-	p.loses = nil
 	p.elect()
-	read := p.get("a")
-	p.settled(1, wire.ErrAborted)
-	p.wantValue(read, "new")
+	p.wantValue(p.get("a"), "new")
 }
 
 // A new leader would apply the older entry again, and then need the mark to apply the intent.
