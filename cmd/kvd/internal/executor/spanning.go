@@ -5,8 +5,6 @@ import (
 	"maps"
 	"slices"
 
-	"golang.org/x/sync/semaphore"
-
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/ring"
 )
@@ -22,40 +20,27 @@ import (
 // tag. The jobs of a queue share one transaction, whose home is the partition of the queue. Their
 // other keys are foreign. If those conflict too, the next attempt holds them.
 
-// minBulkKeys is the size from which a transaction locks keys in most partitions. A node runs one
-// of those at a time, because they would mostly abort each other, and would delay the small ones.
-const minBulkKeys = ring.Partitions
-
-// spanningTurns admits the spanning transactions of a node. Each of their keys costs at least as
-// much as a plain request, but a transaction cannot be narrowed to fit the frontend.Window. The
-// rest of a burst therefore waits before its timeout begins.
-type spanningTurns struct{ keys, bulk *semaphore.Weighted }
-
-func newSpanningTurns(w *frontend.Window) *spanningTurns {
-	return &spanningTurns{semaphore.NewWeighted(int64(max(w.Requests(), minBulkKeys))),
-		semaphore.NewWeighted(1)}
-}
-
-// of returns what a transaction with the given number of keys has to acquire.
-func (s *spanningTurns) of(keys int) (_ *semaphore.Weighted, n int64) {
-	if keys >= minBulkKeys {
-		return s.bulk, 1
-	}
-	return s.keys, int64(keys)
-}
-
 // runSpanning executes a command on several hash tags, or a script without declared keys.
 func (x *Executor) runSpanning(ctx context.Context, c *frontend.Command) error {
+	if len(c.Keys) > 0 {
+		end, err := x.awaitSpanningTurn(ctx, len(c.Keys))
+		if err != nil {
+			return err
+		}
+		defer end()
+	}
+
 	home, isContended := x.hot.use(c.Keys)
-	if isContended {
+	if isContended && len(c.Keys) < minBulkKeys { // a bulk load would stall the queue
 		return x.runInQueue(ctx, c, home)
 	}
 
 	j := jobOf(c, true)
+	j.done = make(chan struct{})
 	r := x.newRunner(j)
 	r.homeKey = home
-	if isDone, err := x.tryOnce(ctx, r, j); isDone {
-		return err
+	if rest := r.runBatch(ctx, []*job{j}); len(rest) == 0 {
+		return j.err
 	}
 
 	switch {
@@ -66,21 +51,6 @@ func (x *Executor) runSpanning(ctx context.Context, c *frontend.Command) error {
 		return x.runInQueue(ctx, c, r.home.key)
 	}
 	return r.runAlone(ctx, j)
-}
-
-// tryOnce makes one attempt to execute j on this node, in its turn.
-func (x *Executor) tryOnce(ctx context.Context, r *runner, j *job) (isDone bool, _ error) {
-	if len(j.keys) > 0 {
-		turns, n := x.spanning.of(len(j.keys))
-		if err := x.awaitTurn(ctx, turns, n); err != nil {
-			return true, err
-		}
-		defer turns.Release(n)
-	}
-
-	j.done = make(chan struct{})
-	rest := r.runBatch(ctx, []*job{j})
-	return len(rest) == 0, j.err
 }
 
 // runInQueue executes a command in the queue for the hash tag of key.
