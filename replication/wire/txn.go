@@ -20,6 +20,9 @@ type Txn struct {
 	// transaction that follows. It only reduces conflicts, and guarantees nothing; see
 	// package hold.
 	Hold bool
+	// HasTurn means that the client holds other keys already. A read with Hold then does not wait,
+	// and only defers writes, as a renewal does. It needs ring.HasNewFeatures.
+	HasTurn bool
 
 	// The other fields concern transactions across the partitions of a cluster.
 
@@ -144,7 +147,8 @@ func NewTransact(t *Txn) *Op { return &Op{Kind: KindTransact, Key: t.firstKey(),
 
 // WaitsForHold reports whether t is a read that takes a hold. t may be nil.
 func (t *Txn) WaitsForHold() bool {
-	return t != nil && t.Hold && len(t.Reads) > 0 && len(t.Writes) == 0 && t.Step == nil
+	return t != nil && t.Hold && !t.HasTurn && len(t.Reads) > 0 && len(t.Writes) == 0 &&
+		t.Step == nil
 }
 
 // firstKey returns the key by which the request is routed.

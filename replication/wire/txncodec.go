@@ -36,7 +36,8 @@ const (
 	txnAnyCheck        = 1 << 2 // Txn.AnyCheck
 	txnRecordsVersions = 1 << 3 // Txn.RecordsVersions
 	txnStep            = 1 << 4 // Txn.Step
-	txnFlags           = 1<<5 - 1
+	txnHasTurn         = 1 << 5 // Txn.HasTurn
+	txnFlags           = 1<<6 - 1
 
 	txnWriteAdds = 1 << 6 // in the flags of a write
 
@@ -54,7 +55,7 @@ func flagIf(isSet bool, flag byte) byte {
 func (t *Txn) appendTo(dst []byte) []byte {
 	dst = append(dst, flagIf(t.Hold, txnHold)|flagIf(t.Home != nil, txnHome)|
 		flagIf(t.AnyCheck, txnAnyCheck)|flagIf(t.RecordsVersions, txnRecordsVersions)|
-		flagIf(t.Step != nil, txnStep))
+		flagIf(t.Step != nil, txnStep)|flagIf(t.HasTurn, txnHasTurn))
 	if t.Home != nil {
 		dst = fields.AppendField(dst, t.Home)
 	}
@@ -133,7 +134,7 @@ func (d *Decoder) txn() *Txn {
 		d.Fail(unknownFlags)
 	}
 	t := &Txn{Hold: flags&txnHold != 0, AnyCheck: flags&txnAnyCheck != 0,
-		RecordsVersions: flags&txnRecordsVersions != 0}
+		RecordsVersions: flags&txnRecordsVersions != 0, HasTurn: flags&txnHasTurn != 0}
 	if flags&txnHome != 0 {
 		if t.Home = d.Field(); len(t.Home) == 0 || len(t.Home) > MaxObjectKeyBytes {
 			d.Fail("invalid home")

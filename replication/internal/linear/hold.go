@@ -35,8 +35,8 @@ func (r *casOp) awaitsHolds(e *env.Env, l *leaderOp, op *wire.Op) (bool, error) 
 	}
 	if r.turn == nil {
 		maxWait := (r.deadline - r.began) / 2
-		if r.from.Node != "" && !ring.HasNewFeatures(e.Level()) { // see requestDone
-			maxWait = min(maxWait, maxForwardedWait)
+		if !ring.HasNewFeatures(e.Level()) { // version 1.2 expects no read to wait
+			maxWait = 0
 		}
 		r.turn = &hold.Request{Waker: r, Limit: r.began + maxWait, Length: holdTimeOf(e, r.part)}
 	}

@@ -50,7 +50,7 @@ func (op *vectorOp) width() int {
 	return op.window
 }
 
-// noteTurn is called when the client of a read with Hold gets its response.
+// noteTurn is called when a client has taken or renewed holds.
 func (t *Turns) noteTurn(e *env.Env) { t.until.Store(int64(e.Now.Since + turnMemory)) }
 
 // updateTurns passes the checks of a transaction to their leaders, which release or renew the holds
@@ -62,8 +62,16 @@ func (r *Reader) updateTurns(t *wire.Txn, deadline time.Duration) {
 		return
 	}
 
+	checks := slices.Clip(t.Checks)
+	if t.Hold {
+		r.Turns.noteTurn(e)
+		for _, key := range t.Reads {
+			checks = append(checks, wire.Check{Key: key})
+		}
+	}
+
 	shares := map[ring.Partition][]wire.Check{}
-	for _, c := range t.Checks {
+	for _, c := range checks {
 		part := ring.PartitionOf(c.Key)
 		shares[part] = append(shares[part], c)
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -228,4 +229,54 @@ func TestSessionRefreshesDoNotCollide(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Each script held its first key while it waited for its second, until the holds ended. The waits also counted as the
+// run time of a slow script, which failed after three conflicts.
+func TestScriptsThatFindTheirKeysDoNotWaitForEachOther(t *testing.T) {
+	onGoClients(t, false, func(t *testing.T, m *matrix) {
+		const clients, rounds, accounts = 24, 8, 8
+		const script = "redis.call('decr',ARGV[1]);redis.call('incr',ARGV[2]);return(1)"
+		var all sync.WaitGroup
+		for i := range clients {
+			conn, rng := m.process(i%len(m.processes)).dial(viaRedis), rand.New(rand.NewPCG(uint64(i), 0))
+			all.Go(func() {
+				for range rounds {
+					pair := rng.Perm(accounts)
+					if r := conn.redis("eval", script, "0", fmt.Sprint(pair[0]), fmt.Sprint(pair[1])); r.text != "1" {
+						t.Errorf("the reply is %s", r.text)
+						return
+					}
+				}
+			})
+		}
+		all.Wait()
+	})
+}
+
+func TestOnlyTheFirstReadOfACycleWaits(t *testing.T) {
+	storetest.EachStoreWithFakeTime(t, func(t *testing.T, o frontend.Options) {
+		a, b, c := []byte("atomic/a"), []byte("atomic/b"), []byte("atomic/c")
+		read := func(ctx context.Context, keys ...[]byte) {
+			if _, err := o.Store.Transact(ctx, client.Txn{Reads: keys, Hold: true}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		read(t.Context(), a)
+		ctx, cycle := client.WithCycle(t.Context())
+		read(ctx, a)
+		read(t.Context(), b)
+
+		began := time.Now()
+		read(ctx, a)
+		read(ctx, b, c)
+		if took := time.Since(began); took > 20*time.Millisecond || cycle.Waited() < 80*time.Millisecond {
+			t.Errorf("the first read took %v, and the others %v", cycle.Waited(), took)
+		}
+		time.Sleep(10 * time.Millisecond)
+		_, err := o.Store.Add(t.Context(), c, 1, client.WriteOptions{})
+		if took := time.Since(began); err != nil || took < 80*time.Millisecond {
+			t.Errorf("a write to a key of a later read took %v: %v", took, err)
+		}
+	})
 }
