@@ -4,9 +4,6 @@ import (
 	"context"
 	"fmt"
 	"strconv"
-	"sync/atomic"
-
-	"golang.org/x/sync/errgroup"
 )
 
 // Bank is a Target with transactions on several keys. Its accounts use a different set of keys than
@@ -27,8 +24,7 @@ const (
 	// maxAmount makes amounts differ, so that two halves of transfers rarely cancel each other out.
 	maxAmount = 1000
 
-	accountsPerCall = 4096
-	concurrentCalls = 4
+	accountsPerCall = 1 << 16
 )
 
 // TotalError means that transfers have created or destroyed money.
@@ -47,7 +43,7 @@ func OpenAccounts(ctx context.Context, b Bank, s Spec) error {
 // CheckTotal returns the sum of all balances, and a *TotalError if that has changed since
 // OpenAccounts. It must not be called during a run.
 func CheckTotal(ctx context.Context, b Bank, s Spec) (int64, error) {
-	var total atomic.Int64
+	total := int64(0)
 	err := forAccounts(ctx, s, func(keys [][]byte) error {
 		values, err := b.Balances(keys)
 		if err != nil {
@@ -58,35 +54,32 @@ func CheckTotal(ctx context.Context, b Bank, s Spec) (int64, error) {
 			if err != nil {
 				return err
 			}
-			total.Add(balance)
+			total += balance
 		}
 		return nil
 	})
 
-	if want := int64(s.Keys) * openingBalance; err == nil && total.Load() != want {
-		err = &TotalError{Got: total.Load(), Want: want}
+	if want := int64(s.Keys) * openingBalance; err == nil && total != want {
+		err = &TotalError{Got: total, Want: want}
 	}
-	return total.Load(), err
+	return total, err
 }
 
-// forAccounts calls fn concurrently for groups of the keys of s.
+// forAccounts calls fn for groups of the keys of s.
 func forAccounts(ctx context.Context, s Spec, fn func(keys [][]byte) error) error {
 	space, err := NewKeyspace(s.Keys, orDefault(s.KeyBytes, DefaultKeyBytes), s.Seed)
 	if err != nil {
 		return err
 	}
 
-	calls, running := errgroup.WithContext(ctx)
-	calls.SetLimit(concurrentCalls)
-	for first := uint64(0); first < s.Keys && running.Err() == nil; first += accountsPerCall {
+	for first := uint64(0); first < s.Keys && ctx.Err() == nil; first += accountsPerCall {
 		keys := make([][]byte, min(accountsPerCall, s.Keys-first))
 		for i := range keys {
 			keys[i] = space.AppendKey(nil, space.Loaded(first+uint64(i)))
 		}
-		calls.Go(func() error { return fn(keys) })
-	}
-	if err := calls.Wait(); err != nil {
-		return err
+		if err := fn(keys); err != nil {
+			return err
+		}
 	}
 	return ctx.Err()
 }

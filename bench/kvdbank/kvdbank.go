@@ -8,8 +8,11 @@ import (
 	"errors"
 	"slices"
 
+	"golang.org/x/sync/errgroup"
+
 	"kvd/bench"
 	"kvd/replication/client"
+	"kvd/replication/ring"
 )
 
 // Bank keeps its accounts under Prefix, which must be in a linearizable bucket.
@@ -21,27 +24,53 @@ type Bank struct {
 
 func (b Bank) key(account []byte) []byte { return slices.Concat([]byte(b.Prefix), account) }
 
-// SetBalances writes the accounts in one transaction.
-func (b Bank) SetBalances(accounts [][]byte, balance []byte) error {
-	var t client.Txn
-	for _, account := range accounts {
-		t.Writes = append(t.Writes, client.TxnWrite{Key: b.key(account), Value: balance})
+// concurrentGroups is the number of requests that forGroups has in flight.
+const concurrentGroups = 32
+
+// forGroups calls fn for the keys of the accounts in each partition, and their indexes. A single
+// transaction on all partitions would cost more, and could time out on a small machine.
+func (b Bank) forGroups(accounts [][]byte, fn func(keys [][]byte, indexes []int) error) error {
+	var keys [ring.Partitions][][]byte
+	var indexes [ring.Partitions][]int
+	for i, account := range accounts {
+		key := b.key(account)
+		part := ring.PartitionOf(key)
+		keys[part] = append(keys[part], key)
+		indexes[part] = append(indexes[part], i)
 	}
-	_, err := b.Client.Transact(b.Context, t)
-	return err
+
+	calls, running := errgroup.WithContext(context.Background())
+	calls.SetLimit(concurrentGroups)
+	for part := range keys {
+		if len(keys[part]) > 0 && running.Err() == nil {
+			calls.Go(func() error { return fn(keys[part], indexes[part]) })
+		}
+	}
+	return calls.Wait()
 }
 
-// Balances reads the accounts in one transaction.
-func (b Bank) Balances(accounts [][]byte) (values [][]byte, _ error) {
-	var t client.Txn
-	for _, account := range accounts {
-		t.Reads = append(t.Reads, b.key(account))
-	}
-	result, err := b.Client.Transact(b.Context, t)
-	for _, read := range result.Reads {
-		values = append(values, read.Value)
-	}
-	return values, err
+// SetBalances writes the accounts of each partition in one transaction.
+func (b Bank) SetBalances(accounts [][]byte, balance []byte) error {
+	return b.forGroups(accounts, func(keys [][]byte, _ []int) error {
+		var t client.Txn
+		for _, key := range keys {
+			t.Writes = append(t.Writes, client.TxnWrite{Key: key, Value: balance})
+		}
+		_, err := b.Client.Transact(b.Context, t)
+		return err
+	})
+}
+
+// Balances reads the accounts of each partition in one transaction.
+func (b Bank) Balances(accounts [][]byte) ([][]byte, error) {
+	values := make([][]byte, len(accounts))
+	return values, b.forGroups(accounts, func(keys [][]byte, indexes []int) error {
+		result, err := b.Client.Transact(b.Context, client.Txn{Reads: keys})
+		for i, read := range result.Reads {
+			values[indexes[i]] = read.Value
+		}
+		return err
+	})
 }
 
 // Transfer takes one request, which adds to both balances.
