@@ -82,11 +82,11 @@ type demoOptions struct {
 	keep    bool
 }
 
-// maxFileBytes is the size of the largest file that is imported. Of the Go sources, 95 % of the
-// files are this small and hold 40 % of the bytes, which keeps the demo short.
+// maxFileBytes is the size of the largest file that is imported. Of the Go sources, 89 % of the
+// files are this small and hold 24 % of the bytes, which keeps the demo short.
 func (o demoOptions) maxFileBytes() int64 {
 	if o.source == "" {
-		return 32 << 10
+		return 16 << 10
 	}
 	return wire.MaxObjectValueBytes
 }
