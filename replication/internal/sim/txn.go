@@ -69,7 +69,7 @@ type bank struct {
 
 func newBank(s *Cluster) *bank {
 	b := &bank{sim: s, sentAt: map[string]time.Duration{},
-		paths: pathCounter{map[messageID]wire.StepKind{}, map[acceptID]int{}}}
+		paths: pathCounter{map[messageID]wire.Step{}, map[acceptID]int{}, map[uint64]bool{}}}
 	for i := range s.Setup.Keys {
 		tag := &bankTag{values: map[[2]uint64]string{}}
 		for k := range tag.keys {

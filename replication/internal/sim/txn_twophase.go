@@ -171,9 +171,11 @@ func StepOf(m *env.Message) *wire.Step {
 }
 
 // pathCounter counts the rare paths of a two-phase commit that the messages between nodes reveal.
+// It also checks the outcomes in them.
 type pathCounter struct {
-	steps  map[messageID]wire.StepKind
-	marked map[acceptID]int // the rejections of each Accept of a commit record with a mark
+	steps     map[messageID]wire.Step
+	marked    map[acceptID]int // the rejections of each Accept of a commit record with a mark
+	committed map[uint64]bool  // the IDs for which a Commit was sent
 }
 
 type messageID struct {
@@ -186,8 +188,10 @@ type acceptID struct {
 	round, id uint64
 }
 
+const abortedSettles = "Settles of an aborted transaction"
+
 // RarePaths lists the counters that a few hundred seeds of DrawTwoPhase must all reach.
-var RarePaths = []string{"Settles of a committed transaction", "Settles of an aborted transaction",
+var RarePaths = []string{"Settles of a committed transaction", abortedSettles,
 	"Settles of an undecided transaction", "Prepares that die", "inquiries about a Prepare",
 	"recovered intents", "recovered marks", "marks that most acceptors refuse",
 	"flushes that meet an intent", "flushes", "keys evicted", "backups with an intent and its mark",
@@ -203,20 +207,48 @@ func (p *pathCounter) observe(from, to *Node, message []byte) {
 		if op.Txn == nil || op.Txn.Step == nil {
 			return
 		}
-		p.steps[messageID{from, m.ID}] = op.Txn.Step.Kind
+		p.steps[messageID{from, m.ID}] = *op.Txn.Step
+		if op.Txn.Step.Kind == wire.Commit {
+			p.committed[op.Txn.Step.ID] = true
+		}
 		if a, _ := attempt.Decode(op.Attempt); a.IsInquiry && op.Txn.Step.Kind == wire.Prepare {
 			counters["inquiries about a Prepare"]++
 		}
 	case env.MsgForwarded:
 		m, _ := env.DecodeMessage(message)
-		if name := outcomeOf(p.steps[messageID{to, m.ID}], m.Body); name != "" {
+		step := p.steps[messageID{to, m.ID}]
+		name := outcomeOf(step.Kind, m.Body)
+		if name != "" {
 			counters[name]++
+		}
+		if name == abortedSettles && p.committed[step.ID] {
+			from.Cluster.checkIntentIsGone(step.ID)
 		}
 		delete(p.steps, messageID{to, m.ID})
 	case env.MsgPaxos:
 		m, _ := env.DecodeMessage(message)
 		if paxos, _ := cas.DecodeMessage(m.Body); cas.IsCommitKey(paxos.Key) {
 			p.observeCommitRecord(counters, m.Part, &paxos)
+		}
+	}
+}
+
+// checkIntentIsGone checks that no leader can recover an intent of a committed transaction whose
+// mark has been forgotten (T7). It could otherwise be aborted, and later be committed again.
+func (s *Cluster) checkIntentIsGone(id uint64) {
+	s.Counters["Settles of a forgotten mark"]++
+	for part := range ring.Partition(ring.Partitions) {
+		holders := 0
+		for _, n := range s.Nodes {
+			isOwn := func(in cas.Intent) bool { return in.ID == id }
+			if slices.ContainsFunc(n.CommitRecord(part).Intents, isOwn) {
+				holders++
+			}
+		}
+		// Former owners may have it too, and so may a new disk that is being filled.
+		if holders > s.Setup.Replicas/2 && s.Counters["changes asked for"] == 0 && !s.AnyWiped() {
+			s.Failf("T7: %d replicas of partition %d have an intent that has lost its mark",
+				holders, part)
 		}
 	}
 }
@@ -234,7 +266,7 @@ func outcomeOf(kind wire.StepKind, response []byte) string {
 	case err == nil:
 		return "Settles of a committed transaction"
 	case errors.Is(err, wire.ErrAborted):
-		return "Settles of an aborted transaction"
+		return abortedSettles
 	case errors.Is(err, wire.ErrLocked):
 		return "Settles of an undecided transaction"
 	}
