@@ -445,3 +445,26 @@ func TestTransactionOnOneKeyLeavesItsHomeKeyAlone(t *testing.T) {
 	p.wantValue(p.get("a"), "old")
 	p.wantValue(p.get("b"), "new")
 }
+
+// Every commit record repeats the marks, which remain while one of their participants is down.
+func TestMarksOfAPartitionAreLimited(t *testing.T) {
+	p := newTrio(t)
+	mark := Mark{Parts: make([]ring.Partition, 1000)}
+	for i := range mark.Parts {
+		mark.Parts[i] = ring.Partitions - 1
+	}
+	for mark.ID = 1; p.Open(mark) == nil; mark.ID++ {
+		p.want(p.decide(mark.ID), nil)
+		if size := len(p.records[0][string(CommitKey(0))].Value); size > maxMarkBytes+entryOverhead {
+			t.Fatalf("the commit record has %d bytes", size)
+		}
+	}
+	if err := p.Open(mark); !errors.Is(err, wire.ErrOverloaded) {
+		t.Errorf("beyond the limit: %v", err)
+	}
+	p.want(p.transact(writesNew("a", "b"), nil), nil)
+	p.Forget(1)
+	if err := p.Open(mark); err != nil {
+		t.Errorf("after a mark was forgotten: %v", err)
+	}
+}
