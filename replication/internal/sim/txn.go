@@ -496,7 +496,8 @@ func (b *bank) finish() {
 	}
 
 	if s.seed%16 == 0 || (s.Setup.TwoPhase && s.seed%2 == 0) { // it takes many virtual seconds
-		s.RunFor(core.ServedFor + stepTimeout + Timeout)
+		// A deposed leader may repeat a step that has timed out, and its peer remembers that too.
+		s.RunFor(core.ServedFor + 2*(stepTimeout+Timeout))
 		s.Checker.Idle()
 	}
 }
