@@ -120,8 +120,7 @@ func TestDelayedWriteOfAClientThatHasGivenUpUndoesNothing(t *testing.T) {
 	}{
 		"pipeline": {pipeline, false},
 		"reset":    {pipeline, true},
-		// The timeout of a command with this many keys restarts at each step.
-		"MSET": {"MSET slow v " + manyPairs(18) + "key old\r\n", false},
+		"MSET":     {"SET slow v\r\nMSET " + manyPairs(18) + "key old\r\n", false},
 	} {
 		overEachTransport(t, name, func(t *testing.T, over transport) {
 			store, s := startHeldStore(t, over)

@@ -56,7 +56,8 @@ func TestCommandThatCanNeverFitIsNotRetryable(t *testing.T) {
 				}
 				for _, commands := range [][][]string{{mset}, sets, {mget}, gets} {
 					text := c.firstError(commands...)
-					isFinal := strings.HasPrefix(text, "ERR") && strings.HasSuffix(text, "--memory")
+					isFinal := strings.HasPrefix(text, "ERR") && strings.HasSuffix(text, "--memory") ||
+						strings.HasPrefix(text, "ERR the transaction is too large")
 					if text != "" && !isFinal {
 						t.Errorf("%s with %d keys on an idle node: %s", commands[0][:2], n, text)
 					}
@@ -75,7 +76,11 @@ func TestCommandThatCanNeverFitIsNotRetryable(t *testing.T) {
 func TestClusterChargesOnlyTheWritesInFlightForReplication(t *testing.T) {
 	testform.Slow(t)
 	synctest.Test(t, func(t *testing.T) {
-		c := startClusterWith(t, 1, 1, noFaults, memoryBytes).process(0).dial(viaRedis)
+		p := startClusterWith(t, 1, 1, noFaults, memoryBytes).process(0)
+		// Only a bucket without transactions sends the writes of a command a few at a time.
+		lww := startFrontEnds(t, frontend.Options{Store: p.store, Cluster: p.node, Memory: p.memory, Bucket: lwwBucket})
+		defer lww.close()
+		c := lww.dial(viaRedis)
 		sets, mset := commandsOnKeys("set", "{t}", 10, strings.Repeat("v", 1<<20))
 		for _, commands := range [][][]string{{mset}, sets} {
 			if text := c.firstError(commands...); text != "" {

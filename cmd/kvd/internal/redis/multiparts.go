@@ -30,8 +30,8 @@ func (b *batch) completeMulti(err error) {
 	}
 }
 
-// multiParts lets the executor of a cluster run a MULTI that cannot be one transaction, for example
-// because its keys have different hash tags. It implements frontend.Multi. The executor first
+// multiParts lets the executor of a cluster run a MULTI that cannot be one transaction, because of
+// its bucket or the feature level. It implements frontend.Multi. The executor first
 // simulates the commands that Plan returns, then runs them in steps of one or more commands, and
 // finally asks for the reply.
 //
