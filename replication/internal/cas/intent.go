@@ -1,6 +1,7 @@
 package cas
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 
@@ -183,8 +184,18 @@ func (c *committer) intentWithClaim(t *Txn) *intent {
 	return nil
 }
 
-// wake queues the requests that have waited for an intent again.
+// wake queues the requests that have waited for an intent again. Those that take no lock come
+// first, and the Prepares follow by age. In order of arrival, a young Prepare would take the key
+// only to die at the next one, and each death would send a transaction to the end of the queue.
 func (c *committer) wake(in *intent) {
+	rank := func(w blockedRequest) uint64 {
+		if t := w.request.Txn; t != nil && t.is(wire.Prepare) {
+			return t.Step.Age
+		}
+		return 0
+	}
+	slices.SortStableFunc(in.waiters,
+		func(a, b blockedRequest) int { return cmp.Compare(rank(a), rank(b)) })
 	for _, w := range in.waiters {
 		if w.request.spansKeys {
 			c.arrivals = append(c.arrivals, w.request)

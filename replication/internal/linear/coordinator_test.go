@@ -3,9 +3,11 @@ package linear_test
 import (
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
@@ -57,5 +59,34 @@ func TestFailedCheckOfALargeTransactionIsNamed(t *testing.T) {
 	_, err := s.CallRaw(owners[0], wire.NewTransact(txn))
 	if failed, ok := errors.AsType[*wire.CheckError](err); !ok || failed.Index != wire.MaxTxnKeys {
 		t.Errorf("got %v", err)
+	}
+}
+
+func TestMoreClientsDoNotSlowContendedTransfersDown(t *testing.T) {
+	testform.Slow(t)
+	transfers := func(clients int) (n int) {
+		s := sim.AtomicCluster(t, 3, 3)
+		s.SetLinks(10*time.Millisecond, 1e9)
+		rng := rand.New(rand.NewPCG(1, 2))
+		var transfer func(via *sim.Node)
+		transfer = func(via *sim.Node) {
+			accounts := rng.Perm(4)
+			op := fixture.CommitWrites("v", fmt.Sprint("atomic/", accounts[0]), fmt.Sprint("atomic/", accounts[1]))
+			s.Send(via, op, 10*time.Second, func(response []byte) {
+				if _, err := wire.DecodeResponse(response); err != nil {
+					t.Error(err)
+				}
+				n++
+				transfer(via)
+			})
+		}
+		for i := range clients {
+			transfer(s.Nodes[i%3])
+		}
+		s.RunFor(10 * time.Second)
+		return n
+	}
+	if few, many := transfers(8), transfers(40); many < few*3/4 {
+		t.Errorf("8 clients make %d transfers, and 40 make %d", few, many)
 	}
 }
