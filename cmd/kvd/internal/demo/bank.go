@@ -25,6 +25,8 @@ type demoBank struct {
 	confirmed, inDoubt, snapshots int64
 	refused                       int64 // without those that lacked funds
 
+	refusedSnapshots int // belongs to snapshotLoop
+
 	final map[string]int64 // the balances after the last transfer
 }
 
@@ -63,13 +65,18 @@ func (b *demoBank) open(ctx context.Context, c *client.ClusterClient) error {
 // transferLoop moves money between random accounts until ctx is canceled.
 func (d *demo) transferLoop(ctx context.Context, nodes *rotation, l load) error {
 	b := &d.bank
+	usualTimeout := d.env.Client.Timeout
+	if l.hasTwoFailures { // a transfer may lose its quorum while it runs, and then delays the phase
+		usualTimeout = 2 * time.Second
+	}
+
 	for ; ctx.Err() == nil; time.Sleep(l.pause) {
 		from := rand.IntN(ring.Partitions)
 		to := (from + 1 + rand.IntN(ring.Partitions-1)) % ring.Partitions
 		amount := 1 + rand.Int64N(maxTransfer)
 
 		// The end of the phase must not cancel a request, which would leave its outcome in doubt.
-		timeout := d.timeoutOf(l, string(b.accounts[from]), 2*time.Second)
+		timeout := d.timeoutOf(l, string(b.accounts[from]), usualTimeout)
 		step, cancel := context.WithTimeout(context.WithoutCancel(ctx),
 			d.timeoutOf(l, string(b.accounts[to]), timeout))
 		_, err := nodes.next().Transact(step, client.Txn{
@@ -116,9 +123,13 @@ func (d *demo) snapshotLoop(ctx context.Context, nodes *rotation) error {
 		sentAt := time.Now()
 		result, err := nodes.next().Transact(ctx, client.Txn{Reads: d.bank.accounts})
 		pause = snapshotPauseFactor * time.Since(sentAt)
-		if err == nil {
+		switch {
+		case err == nil:
 			_, err = d.bank.checkSnapshot(result.Reads)
-		} else if ctx.Err() != nil || nodes.wasKilled() {
+		case ctx.Err() != nil || nodes.wasKilled():
+			continue
+		case isRefusal(err): // like a refused write, it is reported, but says nothing of the data
+			d.bank.refusedSnapshots++
 			continue
 		}
 		if err != nil {
@@ -176,8 +187,12 @@ func (b *demoBank) checkFinal(reads []client.KeyState) error {
 }
 
 func (b *demoBank) String() string {
+	refused := ""
+	if b.refusedSnapshots > 0 {
+		refused = fmt.Sprintf(" Snapshots that were rejected: %d.", b.refusedSnapshots)
+	}
 	return fmt.Sprintf("The %s accounts still hold %s in total, as in each of %d snapshots. Their "+
-		"balances match the %s acknowledged transfers. Transfers with an unknown outcome: %d.",
+		"balances match the %s acknowledged transfers. Transfers with an unknown outcome: %d.%s",
 		display.Count(ring.Partitions), display.Count(bankTotal), b.snapshots,
-		display.Count(b.confirmed), b.inDoubt)
+		display.Count(b.confirmed), b.inDoubt, refused)
 }
