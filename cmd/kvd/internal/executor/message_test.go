@@ -13,7 +13,7 @@ import (
 func TestErrorsKeepTheirMeaningOnAnotherNode(t *testing.T) {
 	for _, want := range []error{frontend.ErrSeveralKeys, frontend.ErrTooLarge, errNotUnderstood,
 		client.ErrTxnTooLarge, client.ErrTxnUnsupported, client.ErrNotLinearizable, client.ErrOverloaded,
-		client.ErrDiskFull, context.DeadlineExceeded} {
+		client.ErrDiskFull, context.DeadlineExceeded, movedError("atomic/hot")} {
 		_, _, err := decodeResponse(appendFailure(nil, want))
 		if !errors.Is(err, want) || frontend.IsInDoubt(err) {
 			t.Errorf("%v became %v", want, err)
@@ -30,6 +30,7 @@ func FuzzMessages(f *testing.F) {
 	f.Add(appendFetch(nil, 7, 1<<20))
 	f.Add(appendChunk(nil, 7, []byte("reply")))
 	f.Add(appendFailure(nil, client.ErrOverloaded))
+	f.Add(appendFailure(nil, movedError("atomic/hot")))
 	f.Fuzz(func(t *testing.T, message []byte) {
 		if id, chunk, err := decodeResponse(message); err == nil && id != 0 && len(chunk) == 0 {
 			t.Error("an empty chunk would be fetched forever")
