@@ -79,14 +79,14 @@ func (t *turns) join(keys int, hasPeers func() bool) *list.Element {
 			t.limit = initialTurnKeys
 		}
 	}
-	if t.waiters.Len() == 0 && t.hasRoomFor(keys) {
+	if t.waiters.Len() == 0 && t.hasCapacityFor(keys) {
 		t.used += keys
 		return nil
 	}
 	return t.waiters.PushBack(&turnWaiter{keys, make(chan struct{})})
 }
 
-func (t *turns) hasRoomFor(keys int) bool { return t.used == 0 || t.used+keys <= t.limit }
+func (t *turns) hasCapacityFor(keys int) bool { return t.used == 0 || t.used+keys <= t.limit }
 
 func (t *turns) await(ctx context.Context, place *list.Element) error {
 	w := place.Value.(*turnWaiter)
@@ -124,7 +124,7 @@ func (t *turns) leave(keys int, took time.Duration) {
 func (t *turns) admit() {
 	for e := t.waiters.Front(); e != nil; e = t.waiters.Front() {
 		w := e.Value.(*turnWaiter)
-		if !t.hasRoomFor(w.keys) {
+		if !t.hasCapacityFor(w.keys) {
 			break
 		}
 		t.used += w.keys

@@ -157,8 +157,8 @@ func TestSpanningCommandSucceedsBesidePlainWriters(t *testing.T) {
 		}
 		isOver.Store(true)
 		writers.Wait()
-		conn.expect(t, fmt.Sprint("EVAL return(redis.call('get','a')+redis.call('get','b')+redis.call('get','c')) 0 => ",
-			added.Load()))
+		const sum = "EVAL return(redis.call('get','a')+redis.call('get','b')+redis.call('get','c')) 0"
+		conn.expect(t, fmt.Sprint(sum, " => ", added.Load()))
 	})
 }
 
