@@ -35,8 +35,9 @@ type Guard struct {
 	log    *slog.Logger
 	now    func() time.Time
 
-	failures failures
-	denials  denials
+	admissions admissions
+	failures   failures
+	denials    denials
 }
 
 // stalePolicy replaces a Policy that is known to be outdated.
@@ -48,6 +49,7 @@ func NewGuard(log *slog.Logger) *Guard {
 		log = slog.New(slog.DiscardHandler)
 	}
 	g := &Guard{log: log, now: time.Now}
+	g.admissions.renew(time.Time{})
 	g.policy.Store(new(Policy))
 	return g
 }
@@ -72,6 +74,7 @@ func (g *Guard) SetPolicy(p *Policy) {
 	}
 	if g != nil {
 		g.policy.Store(p)
+		g.admissions.renew(g.now())
 	}
 }
 

@@ -102,5 +102,17 @@ func (s standaloneUsers) Change(_ context.Context, c access.Change) (wire.UsersR
 	if errors.Is(err, lsm.ErrInDoubt) {
 		err = fmt.Errorf("%w: %v", wire.ErrInDoubt, err)
 	}
-	return wire.NewUsersResponse(p), err
+
+	resp := wire.NewUsersResponse(p)
+	for began := time.Now(); err == nil && s.users.Guard().HasEarlierWrites(); {
+		if time.Since(began) > maxDrainTime {
+			resp.Pending = []string{"the node"}
+			break
+		}
+		time.Sleep(time.Millisecond)
+	}
+	return resp, err
 }
+
+// maxDrainTime is how long a change of users waits for the writes that were allowed before it.
+const maxDrainTime = 5 * time.Second

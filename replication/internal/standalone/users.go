@@ -105,6 +105,9 @@ func (u *Users) Policy() (*access.Policy, error) {
 	return u.policy, u.err
 }
 
+// Guard returns the guard that receives the policy.
+func (u *Users) Guard() *access.Guard { return u.guard }
+
 // commitAs calls commit if caller is an administrator, or is nil, which means that there is no user
 // to check. The users cannot change meanwhile, so commit should do no more than one write.
 func (u *Users) commitAs(caller *access.Caller, commit func() error) error {

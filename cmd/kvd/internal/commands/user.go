@@ -73,7 +73,8 @@ func adviseOfChange(env *cli.Env, resp *wire.UsersResponse) {
 func adviseOfPending(env *cli.Env, resp *wire.UsersResponse) {
 	if len(resp.Pending) > 0 {
 		advise(env, "Warning: the change is stored, but has not been confirmed by %s. A node "+
-			"applies it as soon as it reaches another member; check with kvd health.",
+			"applies it as soon as it reaches another member, and may still complete earlier "+
+			"writes; repeat the command, or check with kvd health.",
 			display.Escape(strings.Join(resp.Pending, ", ")))
 	}
 }

@@ -48,6 +48,9 @@ var rights = [...]access.Right{Read: access.Read, Write: access.Write,
 // Rights returns the rights that are needed on each key. It is 0 unless the need concerns keys.
 func (n Need) Rights() access.Right { return rights[n] }
 
+// Admit must precede the check of commands that may write; see access.Guard.Admit.
+func (c *Caller) Admit() access.Admission { return c.auth.Guard.Admit() }
+
 // DefaultUser is the user name that goes with a shared secret. Many clients send it if they are
 // configured with only a password, so it is also accepted with the token of any user.
 const DefaultUser = "default"

@@ -172,7 +172,9 @@ func (p *Pipeline[R]) executeAll() {
 			n++
 		}
 		if n == 0 {
+			admission := p.caller.Admit()
 			p.protocol.ExecuteOne(&reqs[0])
+			admission.End()
 			p.settle()
 			_ = p.sendIfLarge() // it sets IsClosing
 		} else if p.ExecuteBatches(reqs[:n]) != nil {
@@ -217,6 +219,7 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 	var checked access.Scope
 	for authorized := 0; len(reqs) > 0; {
 		var refusal, err error
+		admission := p.caller.Admit()
 		if scope := p.caller.Scope(); authorized == 0 || !scope.Confirms(checked) {
 			authorized, refusal = p.protocol.CountAuthorized(reqs, scope)
 			checked = scope
@@ -231,6 +234,7 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 			p.caller.CountDenied(refusal)
 			err = p.protocol.Deny(reqs, refusal)
 		}
+		admission.End()
 
 		if err == nil {
 			err = p.sendIfLarge()

@@ -529,3 +529,14 @@ func TestAuditOfFlushNamesTheDatabase(t *testing.T) {
 		t.Errorf("the audit log has %q", log)
 	}
 }
+
+func TestChangeOfUsersNoticesWritesInProgress(t *testing.T) {
+	storetest.EachStore(t, func(t *testing.T, o Options) {
+		users := storetest.NewUsers(t).Enable()
+		c := dial(t, start(t, o, users))
+		story(t, c, "AUTH "+storetest.Token("root")+" => +OK")
+		for _, line := range []string{"SET a/k v", "HSET a/h f v", "FLUSHDB"} {
+			users.CheckAdmissions(func() { c.do(line) })
+		}
+	})
+}

@@ -97,6 +97,9 @@ func (d *Server) route(w http.ResponseWriter, r *http.Request, caller *frontend.
 		if route.path != path || !slices.Contains(route.methods, r.Method) {
 			continue
 		}
+		if r.Method != http.MethodGet && r.Method != http.MethodHead {
+			defer caller.Admit().End()
+		}
 		err := caller.Allow(route.need)
 		if err == nil && h.key != nil {
 			err = caller.AllowKey(route.need, h.key)

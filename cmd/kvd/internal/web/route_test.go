@@ -331,3 +331,15 @@ func TestBearerChallengeHasARealm(t *testing.T) {
 		t.Errorf("the challenge is %q", got)
 	}
 }
+
+func TestChangeOfUsersNoticesWritesInProgress(t *testing.T) {
+	storetest.EachStore(t, func(t *testing.T, o frontend.Options) {
+		users := storetest.NewUsers(t).Enable()
+		d, _ := testServer(Options{Auth: users.Auth()})
+		d.o.Store, d.listener = o.Store, fixedAddr{}
+		defer o.Store.Close()
+		c := connect(d, "")
+		c.authorization = "Bearer " + storetest.Token("root")
+		users.CheckAdmissions(func() { c.do(sample{method: "PUT", target: "/v1/kv/atomic/a/k", body: "v"}) })
+	})
+}

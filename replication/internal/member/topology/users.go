@@ -38,6 +38,7 @@ type Users struct {
 	durable   ring.UsersRef // the latest policy that a restart would find
 	next      time.Duration // of the next attempt to obtain or store the policy, or env.Never
 	graceEnds time.Duration // until then the guard may keep the previous policy, or env.Never
+	drainAt   time.Duration // when noteDurable looks for earlier writes again, or env.Never
 	resumeAt  time.Duration // the end of the quarantine (see env.Env.Quarantine), or env.Never
 	fetches   int           // since wanted has changed
 	source    ring.NodeID   // a peer that is known to have wanted, or ""
@@ -51,6 +52,8 @@ const (
 	// UsersGrace is how long a node keeps enforcing the previous policy while it fetches the next
 	// one. Without it, every change would make requests fail for a round trip.
 	UsersGrace = 2 * time.Second
+
+	drainPause = 10 * time.Millisecond
 
 	// A policy is requested or sent again after usersPause, which doubles up to maxUsersPause.
 	usersPause    = 100 * time.Millisecond
@@ -73,6 +76,7 @@ func (u *Users) Start(guard *access.Guard) {
 	u.next = env.Never
 	u.graceEnds = env.Never
 	u.resumeAt = env.Never
+	u.drainAt = env.Never
 	u.wanted = u.env.Topology.Users
 
 	r := replica.UsersRecord{Ref: u.wanted}
@@ -187,7 +191,7 @@ func (u *Users) enforce() {
 	}
 }
 
-func (u *Users) nextWake() time.Duration { return min(u.next, u.graceEnds, u.resumeAt) }
+func (u *Users) nextWake() time.Duration { return min(u.next, u.graceEnds, u.resumeAt, u.drainAt) }
 
 func (u *Users) tick() {
 	if u.env.Now.Since >= u.resumeAt {
@@ -197,6 +201,10 @@ func (u *Users) tick() {
 		}
 	}
 
+	if u.env.Now.Since >= u.drainAt {
+		u.drainAt = env.Never
+		u.noteDurable()
+	}
 	if u.env.Now.Since >= u.graceEnds {
 		u.withdraw()
 	}
@@ -279,9 +287,14 @@ func (u *Users) topologyStored(version uint64) {
 	u.noteDurable()
 }
 
-// noteDurable confirms the held policy once a restart would find it, and deletes earlier ones.
+// noteDurable confirms the held policy once a restart would find it, and the writes that earlier
+// ones have allowed have ended. It deletes those policies.
 func (u *Users) noteDurable() {
 	if !u.isStored || u.named < u.held.Ref.Version || u.durable == u.held.Ref {
+		return
+	}
+	if u.guard.HasEarlierWrites() {
+		u.drainAt = u.env.Now.Since + drainPause
 		return
 	}
 	u.durable = u.held.Ref
@@ -298,6 +311,9 @@ func (u *Users) noteDurable() {
 // confirm tells a peer which version of the policy is durable here. While that is below the version
 // that the peer waits for, the peer stays in unconfirmed, and noteDurable tells it again.
 func (u *Users) confirm(to ring.NodeID, version uint64) {
+	if u.drainAt != env.Never && ring.HasNewFeatures(u.env.Level()) {
+		u.send(to, usersDraining, replica.UsersRecord{Ref: u.held.Ref})
+	}
 	u.send(to, usersApplied, replica.UsersRecord{Ref: u.durable})
 	if u.durable.Version >= version {
 		delete(u.unconfirmed, to)
@@ -355,6 +371,8 @@ func (u *Users) message(from ring.NodeID, msg *env.Message) {
 		if m.Ref.Version > u.wanted.Version {
 			u.env.RequestTopology(from)
 		}
+	case usersDraining:
+		u.extendConfirmation()
 	case usersApplied:
 		u.applied(from, m.Ref.Version)
 	}

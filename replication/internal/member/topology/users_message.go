@@ -23,6 +23,8 @@ const (
 	usersFetched usersStep = 4 // the policy
 	usersConfirm usersStep = 5 // respond once this version or a later one is applied and durable
 	usersApplied usersStep = 6 // this version is applied and durable on the sender
+	// usersDraining means that the sender confirms once its earlier writes have ended.
+	usersDraining usersStep = 7
 )
 
 // usersMessage is the body of a MsgUsers:
@@ -53,7 +55,7 @@ func decodeUsersMessage(b []byte) (m usersMessage, err error) {
 	m.Data = bytes.Clone(d.Rest)
 
 	switch {
-	case m.step < usersStage || m.step > usersApplied:
+	case m.step < usersStage || m.step > usersDraining:
 		d.Fail("unknown step")
 	case m.step.hasPolicy() && !m.IsValid():
 		d.Fail("the policy does not match its hash")

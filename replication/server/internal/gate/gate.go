@@ -5,6 +5,7 @@ import (
 	"crypto/subtle"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"kvd/netquic"
@@ -155,13 +156,33 @@ func (c *conn) Starts(req []byte) bool {
 }
 
 func (c *conn) Start(reqs [][]byte, deadlines []time.Time, callbacks []func(resp []byte)) {
+	if c.guard.Enabled() {
+		callbacks = c.admitWrites(reqs, slices.Clone(callbacks))
+	}
 	c.starter.Start(reqs, deadlines, callbacks)
+}
+
+// admitWrites admits the requests that may write, until their callbacks.
+func (c *conn) admitWrites(reqs [][]byte, callbacks []func([]byte)) []func([]byte) {
+	for i, respond := range callbacks {
+		if ruleOf(reqs[i]).mayWrite {
+			admission := c.guard.Admit()
+			callbacks[i] = func(resp []byte) {
+				admission.End()
+				respond(resp)
+			}
+		}
+	}
+	return callbacks
 }
 
 // Call checks and serves any request. It checks a data request again, because the request may have
 // waited for a worker since TryCall.
 func (c *conn) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	r := ruleOf(req)
+	if r.mayWrite {
+		defer c.guard.Admit().End()
+	}
 	switch {
 	case r.serve != nil:
 		return r.serve(c, ctx, req, dst)

@@ -12,6 +12,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/lsm"
 	"kvd/netquic"
@@ -424,5 +425,34 @@ func TestChangesCarryTheCredentialsOfTheirConnection(t *testing.T) {
 	}
 	if log := f.log.String(); strings.Contains(log, "caller") || strings.Contains(log, "hash") {
 		t.Errorf("the audit log has the credentials: %s", log)
+	}
+}
+
+// startingNode keeps the callbacks of the requests that it has started.
+type startingNode struct {
+	fakeNode
+	callbacks []func([]byte)
+}
+
+func (*startingNode) Starts([]byte) bool { return true }
+
+func (n *startingNode) Start(_ [][]byte, _ []time.Time, callbacks []func([]byte)) {
+	n.callbacks = append(n.callbacks, callbacks...)
+}
+
+func TestChangeOfUsersNoticesWritesInProgress(t *testing.T) {
+	f, node := newFixture(t), new(startingNode)
+	f.Node = node
+	write := (&wire.Op{Kind: wire.KindWrite, Key: []byte("app/k")}).Encode()
+	ignore := func([]byte) {}
+	c := f.login(t, netquic.Credentials{Token: f.app})
+	c.Start([][]byte{write, get("app/k")}, make([]time.Time, 2), []func([]byte){ignore, ignore})
+
+	f.change(t, access.Change{Do: access.RemoveUser, Name: "app"})
+	if !f.Guard.HasEarlierWrites() {
+		t.Error("the write is not noticed")
+	}
+	if node.callbacks[0](nil); f.Guard.HasEarlierWrites() {
+		t.Error("the read, or the write that has ended, is noticed")
 	}
 }

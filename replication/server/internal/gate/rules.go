@@ -17,6 +17,8 @@ type rule struct {
 	check check
 	// isData lets such a request take the transport's fast paths.
 	isData bool
+	// mayWrite makes a change of the users wait for the request; see access.Admission.
+	mayWrite bool
 	// serve replaces check. It authorizes the request and executes it.
 	serve func(c *conn, ctx context.Context, req, dst []byte) ([]byte, error)
 }
@@ -26,15 +28,15 @@ var rules = [wire.Kinds]rule{
 	wire.KindPing: {serve: (*conn).servePing},
 
 	wire.KindGet:        {check: checkBasic, isData: true},
-	wire.KindPut:        {check: checkBasic, isData: true},
-	wire.KindDelete:     {check: checkBasic, isData: true},
-	wire.KindApply:      {check: checkWrites, isData: true},
+	wire.KindPut:        {check: checkBasic, isData: true, mayWrite: true},
+	wire.KindDelete:     {check: checkBasic, isData: true, mayWrite: true},
+	wire.KindApply:      {check: checkWrites, isData: true, mayWrite: true},
 	wire.KindScan:       {check: checkBasic},
 	wire.KindRead:       {check: checkOp, isData: true},
-	wire.KindWrite:      {check: checkOp, isData: true},
-	wire.KindChange:     {check: checkOp, isData: true},
-	wire.KindBatch:      {check: checkWrites, isData: true},
-	wire.KindTransact:   {check: checkTxn, isData: true},
+	wire.KindWrite:      {check: checkOp, isData: true, mayWrite: true},
+	wire.KindChange:     {check: checkOp, isData: true, mayWrite: true},
+	wire.KindBatch:      {check: checkWrites, isData: true, mayWrite: true},
+	wire.KindTransact:   {check: checkTxn, isData: true, mayWrite: true},
 	wire.KindPage:       {check: checkOp},
 	wire.KindExplain:    {check: checkOp},
 	wire.KindDigest:     {check: checkDigest},
@@ -42,7 +44,7 @@ var rules = [wire.Kinds]rule{
 	wire.KindAwait:      {serve: (*conn).serveAwait},
 	wire.KindSnapshot:   {serve: (*conn).serveSnapshot},
 	wire.KindMultiRead:  {serve: (*conn).serveMulti},
-	wire.KindMultiWrite: {serve: (*conn).serveMulti},
+	wire.KindMultiWrite: {serve: (*conn).serveMulti, mayWrite: true},
 
 	wire.KindRing:   {check: anyUser},
 	wire.KindStatus: {serve: (*conn).serveStatus},
