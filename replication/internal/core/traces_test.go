@@ -294,14 +294,14 @@ func TestTraceTwoPhaseCommit(t *testing.T) {
 	tr.say(`n1 leads the partition of the first key, the home, and so coordinates. n2 leads the other one. It stores
 		its write as an intent in its commit record, which locks the key. n1 then stores its own write and a mark in
 		the commit record of the home. That commits the transaction, after two syncs. The rest does not delay the
-		client: both leaders apply their writes to the keys.`)
+		client: both leaders apply their writes to the keys, and n2 replaces the record that has the intent.`)
 	transact("1")
 	tr.wantOrder("n1 n2 forward Prepare", "n2 * accept intent", "n2 n1 forwarded ok", "n1 * accept mark",
-		"n1 client ok", "n1 n2 forward Commit", "n2 * accept "+b, "n2 n1 forwarded ok")
+		"n1 client ok", "n1 n2 forward Commit", "n2 * accept "+b, "n2 * accept empty", "n2 n1 forwarded ok")
 
-	tr.say(`Once n2 has responded to the Commit, the mark is no longer needed. The next commit records omit it and the
-		intent. These partitions are idle, so their leaders write empty ones.`)
-	tr.until("both records are empty", func() bool { return tr.count("* disk synced empty") == 6 })
+	tr.say(`Once n2 has responded to the Commit, the mark is no longer needed. The next commit record of the home
+		omits it. This partition is idle, so n1 writes an empty one.`)
+	tr.until("the record is empty", func() bool { return tr.count("* disk synced empty") == 3 })
 	tr.settle()
 
 	tr.say(`The next transaction is left out up to its response. Then n1 crashes, before its Commit has arrived. A get
