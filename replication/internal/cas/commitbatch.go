@@ -143,8 +143,20 @@ func (c *committer) needsRecord(hasWriters bool) bool {
 
 	needsFirstRecord := hasWriters && !c.isRecordChosen
 	// If the home hears of it at once, one record there clears both its entries and its mark.
-	finishesIntent := len(c.finishing) > 0 && c.isOutdated && c.unappliedBytes == 0
+	finishesIntent := len(c.finishing) > 0 && c.isOutdated && c.unappliedBytes == 0 &&
+		!c.expectsBatch()
 	return c.isRecordDue || needsFirstRecord || finishesIntent || c.wouldUnblockRequest()
+}
+
+// batchMillis is the time between two batches up to which a partition counts as busy.
+const batchMillis = 300
+
+// expectsBatch reports whether another batch will probably replace the commit record soon, which
+// saves the write that would clear it.
+func (c *committer) expectsBatch() bool {
+	previous, last := c.lastBatches[0], c.lastBatches[1]
+	isRecent := c.now >= last && c.now-last < batchMillis
+	return isRecent && previous != 0 && last-previous < batchMillis
 }
 
 // wouldUnblockRequest reports whether a request waits for a key that the next commit record would
@@ -163,6 +175,10 @@ func (c *committer) wouldUnblockRequest() bool {
 func (c *committer) propose(l *Leader) {
 	var notes []byte
 	value := encodeHead(c.storedIntents(), c.decisions.marks())
+	if len(c.batch) > 0 {
+		c.hasWaited = false
+		c.lastBatches = [2]int64{c.lastBatches[1], c.now}
+	}
 	c.proposals++
 	c.proposedEntries = emptied(c.proposedEntries)
 	c.isRecordDue = false

@@ -66,7 +66,9 @@ type committer struct {
 	chosenEntries  []*keyLock // locks with hasEntry: the keys in the last chosen commit record
 	unappliedBytes int        // size of those entries that are not applied
 
-	proposals, lastChosen int // the numbers of the last proposed and the last chosen commit record
+	hasWaited             bool     // resend has been called since the last batch
+	lastBatches           [2]int64 // when the last two were proposed; see expectsBatch
+	proposals, lastChosen int      // the numbers of the last proposed and the last chosen commit record
 
 	intents   []*intent // whose outcome is unknown here, in order of arrival
 	finishing []*intent // committed, and still in the chosen record
@@ -291,7 +293,9 @@ func (c *committer) resend(l *Leader) {
 
 	// On a busy partition the next batch replaces the commit record anyway. Clearing it here, and
 	// not as soon as its entries are applied, therefore saves a write per transaction.
-	if !c.record.isOutstanding() && c.isClearable() {
+	mayWait := c.expectsBatch() && !c.hasWaited
+	c.hasWaited = true
+	if !c.record.isOutstanding() && c.isClearable() && !mayWait {
 		c.requestRecord()
 	}
 
