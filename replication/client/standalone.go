@@ -31,11 +31,12 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 		return cmp.Or(op.Check(), op.Txn.CheckMessageSize())
 	case !r.IsStandalone:
 		return op.Check()
+	case op.Kind == wire.KindTransact:
+		return op.CheckStandalone()
 	case op.Kind == wire.KindRead, op.Kind == wire.KindWrite, op.Kind == wire.KindBatch,
 		op.Kind == wire.KindPage, op.Kind == wire.KindChange, op.Kind == wire.KindExplain,
 		op.Kind == wire.KindMembers && op.Part == wire.AllKeys, op.Kind == wire.KindUsers,
-		op.Kind == wire.KindTransact, op.Kind == wire.KindJournal, op.Kind == wire.KindAwait,
-		op.Kind == wire.KindSnapshot:
+		op.Kind == wire.KindJournal, op.Kind == wire.KindAwait, op.Kind == wire.KindSnapshot:
 		// A standalone node serves these. A request for the members has AllKeys only if its caller
 		// accepts such a node; see MembersOrSelf.
 		return nil

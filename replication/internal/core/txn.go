@@ -53,7 +53,7 @@ func isBelowLevel(e *env.Env, from env.Origin) bool {
 func (s *Shard) coordinateHere(from env.Origin, op *wire.Op, deadline time.Duration) bool {
 	e := s.Env
 	leads := func(part ring.Partition) bool {
-		if promised := e.Replica.PromisedTo(part); promised != 0 {
+		if promised := e.Replica.PromisedTo(part); promised != 0 && promised != cas.Closed {
 			return promised.Node() == e.Self.Number() && e.Place.Writes(e.Self, part)
 		}
 		owners := e.Place.Owners(part)

@@ -247,6 +247,15 @@ func TestManySmallKeysFitInOneTransaction(t *testing.T) {
 	})
 }
 
+func TestTransactionMayExceedAMessage(t *testing.T) {
+	testform.Slow(t)
+	withPipelineRig(t, 3, func(t *testing.T, r *pipelineRig) {
+		conn := r.process(0).dial(viaRedis)
+		conn.expect(t, "MSET "+strings.Join(series(1400, "k# "+strings.Repeat("v", 10_000)), " ")+" => OK")
+		conn.expect(t, "DEL "+strings.Join(series(wire.MaxStandaloneTxnKeys+1, "k#"), " ")+" => 1400")
+	})
+}
+
 // The pages of each hash exceed the commit of its partition, so both are staged.
 func TestSpanningTransactionStagesPages(t *testing.T) {
 	testform.Slow(t)
