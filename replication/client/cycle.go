@@ -13,6 +13,9 @@ import (
 // each other, or one for itself, until the holds end. It is meant for the kvd server, and needs
 // feature level 11.
 type Cycle struct {
+	// HoldTime lengthens the holds of a cycle on so many keys that it would outlast them.
+	HoldTime time.Duration
+
 	hasTurn atomic.Bool
 	waited  atomic.Int64
 }
@@ -38,6 +41,9 @@ func (c *Cycle) Waited() time.Duration {
 func joinCycle(ctx context.Context, read *wire.Txn) (done func()) {
 	c, _ := ctx.Value(cycleKey{}).(*Cycle)
 	read.HasTurn = c != nil && c.hasTurn.Swap(true)
+	if c != nil {
+		read.HoldMillis = uint64(min(c.HoldTime.Milliseconds(), wire.MaxHoldMillis))
+	}
 	if c == nil || read.HasTurn {
 		return func() {}
 	}

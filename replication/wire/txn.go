@@ -23,6 +23,9 @@ type Txn struct {
 	// HasTurn means that the client holds other keys already. A read with Hold then does not wait,
 	// and only defers writes, as a renewal does. It needs ring.HasNewFeatures.
 	HasTurn bool
+	// HoldMillis, if it is more than usual, is how long the holds last in a cluster. It needs
+	// ring.HasNewFeatures.
+	HoldMillis uint64
 
 	// The other fields concern transactions across the partitions of a cluster.
 
@@ -114,6 +117,8 @@ const (
 	MaxStandaloneTxnKeys = 1 << 16
 	// MaxTxnBytes limits [Txn.Size] in one partition, whose commit record must hold the writes.
 	MaxTxnBytes = 3 << 20
+	// MaxHoldMillis limits Txn.HoldMillis.
+	MaxHoldMillis = 5000
 	// MaxInvokeBytes limits the payload of a KindInvoke request.
 	MaxInvokeBytes = MaxTxnBytes + 1<<20
 

@@ -11,7 +11,7 @@ import (
 // A KindTransact request has this encoding after the ring epoch (Op.Epoch). A field is a uvarint
 // length followed by that many bytes.
 //
-//	flags u8 | if txnHome: key field | if txnStep: step
+//	flags u8 | if txnHome: key field | if txnStep: step | if txnHoldTime: uvarint
 //	| n uvarint | n checks | n uvarint | n key fields | n uvarint | n writes
 //	check: if u8 | key field | operand, as in a KindChange
 //	write: flags u8, as in a KindWrite | key field | unless a delete: value field | expiry uvarint
@@ -37,7 +37,8 @@ const (
 	txnRecordsVersions = 1 << 3 // Txn.RecordsVersions
 	txnStep            = 1 << 4 // Txn.Step
 	txnHasTurn         = 1 << 5 // Txn.HasTurn
-	txnFlags           = 1<<6 - 1
+	txnHoldTime        = 1 << 6 // Txn.HoldMillis
+	txnFlags           = 1<<7 - 1
 
 	txnWriteAdds = 1 << 6 // in the flags of a write
 
@@ -55,12 +56,16 @@ func flagIf(isSet bool, flag byte) byte {
 func (t *Txn) appendTo(dst []byte) []byte {
 	dst = append(dst, flagIf(t.Hold, txnHold)|flagIf(t.Home != nil, txnHome)|
 		flagIf(t.AnyCheck, txnAnyCheck)|flagIf(t.RecordsVersions, txnRecordsVersions)|
-		flagIf(t.Step != nil, txnStep)|flagIf(t.HasTurn, txnHasTurn))
+		flagIf(t.Step != nil, txnStep)|flagIf(t.HasTurn, txnHasTurn)|
+		flagIf(t.HoldMillis > 0, txnHoldTime))
 	if t.Home != nil {
 		dst = fields.AppendField(dst, t.Home)
 	}
 	if t.Step != nil {
 		dst = t.Step.appendTo(dst)
+	}
+	if t.HoldMillis > 0 {
+		dst = binary.AppendUvarint(dst, t.HoldMillis)
 	}
 	dst = binary.AppendUvarint(dst, uint64(len(t.Checks)))
 	for i := range t.Checks {
@@ -142,6 +147,11 @@ func (d *Decoder) txn() *Txn {
 	}
 	if flags&txnStep != 0 {
 		t.Step = d.step()
+	}
+	if flags&txnHoldTime != 0 {
+		if t.HoldMillis = d.Uvarint(); t.HoldMillis == 0 || t.HoldMillis > MaxHoldMillis {
+			d.Fail("invalid length of a hold")
+		}
 	}
 	t.Checks = txnList[Check](d)
 	for i := range t.Checks {

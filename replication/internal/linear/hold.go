@@ -39,6 +39,9 @@ func (r *casOp) awaitsHolds(e *env.Env, l *leaderOp, op *wire.Op) (bool, error) 
 			maxWait = 0
 		}
 		r.turn = &hold.Request{Waker: r, Limit: r.began + maxWait, Length: holdTimeOf(e, r.part)}
+		if op.Txn != nil {
+			r.turn.Length = max(r.turn.Length, time.Duration(op.Txn.HoldMillis)*time.Millisecond)
+		}
 	}
 
 	wait, err := l.holds.Admit(r.turn, op, e.Now.Since)

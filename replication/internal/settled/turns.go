@@ -79,7 +79,8 @@ func (r *Reader) updateTurns(t *wire.Txn, deadline time.Duration) {
 		if e.Pending() >= e.Config.MaxPending {
 			return
 		}
-		share := wire.NewTransact(&wire.Txn{Checks: shares[part], Hold: t.Hold})
+		share := wire.NewTransact(&wire.Txn{Checks: shares[part], Hold: t.Hold,
+			HoldMillis: t.HoldMillis})
 		r.send(e, share, deadline, func([]byte) {})
 	}
 }

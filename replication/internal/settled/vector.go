@@ -287,6 +287,9 @@ func (op *vectorOp) requestFor(group []int32) *wire.Op {
 		return &wire.Op{Kind: wire.KindRead, Key: op.Keys[group[0]], TellExpiry: true}
 	}
 	t := &wire.Txn{Reads: make([][]byte, len(group)), Hold: op.takesTurns()}
+	if t.Hold {
+		t.HoldMillis = op.txn.HoldMillis
+	}
 	for j, i := range group {
 		t.Reads[j] = op.Keys[i]
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/ring"
@@ -31,7 +32,8 @@ func (x *Executor) runSpanning(ctx context.Context, c *frontend.Command) error {
 	}
 
 	home, isContended := x.hot.use(c.Keys)
-	if isContended && len(c.Keys) < minBulkKeys { // a bulk load would stall the queue
+	isLarge := len(c.Keys) >= minLargeKeys // it would stall the queue
+	if isContended && !isLarge {
 		return x.runInQueue(ctx, c, home)
 	}
 
@@ -39,11 +41,14 @@ func (x *Executor) runSpanning(ctx context.Context, c *frontend.Command) error {
 	j.done = make(chan struct{})
 	r := x.newRunner(j)
 	r.homeKey = home
+	began := time.Now()
 	if rest := r.runBatch(ctx, []*job{j}); len(rest) == 0 {
 		return j.err
 	}
 
 	switch {
+	case isLarge:
+		return r.runHolding(ctx, j, time.Since(began))
 	case r.contended != nil && !ring.IsCompanion(r.contended.key):
 		x.hot.noteConflict(r.contended.key)
 		return x.runInQueue(ctx, c, r.contended.key)
@@ -51,6 +56,36 @@ func (x *Executor) runSpanning(ctx context.Context, c *frontend.Command) error {
 		return x.runInQueue(ctx, c, r.home.key)
 	}
 	return r.runAlone(ctx, j)
+}
+
+const (
+	// minLargeKeys is the size from which a command may outlast an ordinary hold.
+	minLargeKeys = 256
+	// holdMargin is how many times as long as its last attempt such a command holds its keys.
+	holdMargin = 4
+)
+
+// runHolding repeats a large command that has met a conflict. It holds all keys that it reads until
+// its commit has locked them, because any of them may change in that time.
+func (r *runner) runHolding(ctx context.Context, j *job, lastAttempt time.Duration) error {
+	for range maxSlowConflicts {
+		r.holdTime = max(r.holdTime, holdMargin*lastAttempt)
+		j.slowConflicts = 0 // the holds need no renewal
+		if len(r.checked) > 0 && j.checks == len(r.checked) {
+			j.keys = keysOf(r.checked) // without those that it only writes
+		}
+		// Only the first read waits for the holds of others, which a hot key probably has.
+		if r.contended != nil && !ring.IsCompanion(r.contended.key) {
+			j.keys = slices.Concat([][]byte{r.contended.key}, j.keys)
+		}
+
+		began := time.Now()
+		if rest := r.runBatch(ctx, []*job{j}); len(rest) == 0 {
+			return j.err
+		}
+		lastAttempt = time.Since(began)
+	}
+	return errContended
 }
 
 // runInQueue executes a command in the queue for the hash tag of key.

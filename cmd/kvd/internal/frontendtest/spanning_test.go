@@ -3,6 +3,7 @@ package frontendtest
 import (
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -159,6 +160,42 @@ func TestSpanningCommandSucceedsBesidePlainWriters(t *testing.T) {
 		writers.Wait()
 		const sum = "EVAL return(redis.call('get','a')+redis.call('get','b')+redis.call('get','c')) 0"
 		conn.expect(t, fmt.Sprint(sum, " => ", added.Load()))
+	})
+}
+
+// The commit of so many keys takes longer than an ordinary hold.
+func TestLargeCommandSucceedsBesideWritersOfItsKeys(t *testing.T) {
+	testform.Slow(t)
+	withPipelineRig(t, 3, func(t *testing.T, r *pipelineRig) {
+		const n = 2000
+		var isOver atomic.Bool
+		var writers sync.WaitGroup
+		var added atomic.Int64
+		for _, spread := range []int{1, n} {
+			conn := r.process(1).dial(viaRedis)
+			writers.Go(func() {
+				for i := 0; !isOver.Load(); time.Sleep(10 * time.Millisecond) {
+					i += 37
+					conn.expect(t, fmt.Sprint("INCR k", 1+i%spread, " => "))
+					added.Add(1)
+				}
+			})
+		}
+
+		conn := r.process(0).dial(viaRedis)
+		if got := conn.multi(slices.Concat(series(n, "INCR k#"), series(n, "SET blind# v"))...); got.failure != nil {
+			t.Error(got.failure)
+		}
+		isOver.Store(true)
+		writers.Wait()
+		sum := int64(0)
+		for _, reply := range conn.pipeline(series(n, "GET k#")...).replies {
+			count, _ := strconv.ParseInt(reply.text, 10, 64)
+			sum += count
+		}
+		if want := n + added.Load(); sum != want {
+			t.Errorf("the counters add up to %d, want %d", sum, want)
+		}
 	})
 }
 
