@@ -132,6 +132,9 @@ func (c *conn) TryCall(req, dst []byte) ([]byte, bool) {
 	if !r.isData {
 		return dst, false
 	}
+	if r.mayWrite {
+		defer c.guard.Admit().End()
+	}
 	if err := c.allow(r.check, req); err != nil {
 		return c.deny(dst, err), true
 	}
@@ -139,11 +142,16 @@ func (c *conn) TryCall(req, dst []byte) ([]byte, bool) {
 }
 
 // TryDefer, Settle, Starts and Start pass data requests to the node's fast paths, if it has them.
-// They check no rights, because TryCall has done so.
+// TryCall has checked their rights.
 func (c *conn) TryDefer(req, dst []byte) ([]byte, byte, bool) {
 	if c.deferrer == nil || !ruleOf(req).isData {
 		return dst, 0, false
 	}
+	admission, err := c.admit(req)
+	if err != nil {
+		return dst, 0, false // Call refuses it
+	}
+	defer admission.End()
 	return c.deferrer.TryDefer(req, dst)
 }
 
@@ -156,24 +164,43 @@ func (c *conn) Starts(req []byte) bool {
 }
 
 func (c *conn) Start(reqs [][]byte, deadlines []time.Time, callbacks []func(resp []byte)) {
-	if c.guard.Enabled() {
-		callbacks = c.admitWrites(reqs, slices.Clone(callbacks))
+	if !c.guard.Enabled() {
+		c.starter.Start(reqs, deadlines, callbacks)
+		return
 	}
-	c.starter.Start(reqs, deadlines, callbacks)
+
+	reqs, deadlines = slices.Clone(reqs), slices.Clone(deadlines)
+	admitted := make([]func([]byte), 0, len(callbacks))
+	for i, respond := range callbacks {
+		admission, err := c.admit(reqs[i])
+		if err != nil {
+			respond(c.deny(nil, err))
+			continue
+		}
+		reqs[len(admitted)], deadlines[len(admitted)] = reqs[i], deadlines[i]
+		admitted = append(admitted, func(resp []byte) {
+			admission.End()
+			respond(resp)
+		})
+	}
+	if n := len(admitted); n > 0 {
+		c.starter.Start(reqs[:n], deadlines[:n], admitted)
+	}
 }
 
-// admitWrites admits the requests that may write, until their callbacks.
-func (c *conn) admitWrites(reqs [][]byte, callbacks []func([]byte)) []func([]byte) {
-	for i, respond := range callbacks {
-		if ruleOf(reqs[i]).mayWrite {
-			admission := c.guard.Admit()
-			callbacks[i] = func(resp []byte) {
-				admission.End()
-				respond(resp)
-			}
-		}
+// admit admits a data request that may write. The users may have changed since TryCall, so it
+// repeats the check.
+func (c *conn) admit(req []byte) (access.Admission, error) {
+	r := ruleOf(req)
+	if !r.mayWrite || !c.guard.Enabled() {
+		return access.Admission{}, nil
 	}
-	return callbacks
+	admission := c.guard.Admit()
+	if err := c.allow(r.check, req); err != nil {
+		admission.End()
+		return access.Admission{}, err
+	}
+	return admission, nil
 }
 
 // Call checks and serves any request. It checks a data request again, because the request may have

@@ -455,4 +455,11 @@ func TestChangeOfUsersNoticesWritesInProgress(t *testing.T) {
 	if node.callbacks[0](nil); f.Guard.HasEarlierWrites() {
 		t.Error("the read, or the write that has ended, is noticed")
 	}
+
+	var refusal error
+	c.Start([][]byte{write}, make([]time.Time, 1),
+		[]func([]byte){func(resp []byte) { _, refusal = wire.DecodeResponse(resp) }})
+	if len(node.callbacks) != 2 || refusal == nil {
+		t.Errorf("a write that was checked before the change has started: %v", refusal)
+	}
 }
