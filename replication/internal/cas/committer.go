@@ -68,7 +68,7 @@ type committer struct {
 
 	hasWaited             bool     // resend has been called since the last batch
 	lastBatches           [2]int64 // when the last two were proposed; see expectsBatch
-	proposals, lastChosen int      // the numbers of the last proposed and the last chosen commit record
+	proposals, lastChosen int      // numbers of the last proposed and chosen commit records
 
 	intents   []*intent // whose outcome is unknown here, in order of arrival
 	finishing []*intent // committed, and still in the chosen record

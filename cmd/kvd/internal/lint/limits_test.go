@@ -32,8 +32,8 @@ var statedLimits = map[string][]string{
 		"| Wait of `kvd checkpoint`, `compact` and `scrub` | {time cli.CompactTimeout} |",
 		"| Wait of `kvd backup` | {time nodebackup.Timeout} per node |",
 
-		"| {count wire.MaxTxnKeys} of each in one partition; {count wire.MaxSpanningTxnKeys} in total,",
-		"or {count wire.MaxTxnKeys} without writes | {count wire.MaxStandaloneTxnKeys} of each |",
+		"| {count wire.MaxTxnKeys} of each in one partition; {count wire.MaxSpanningTxnKeys} in total |",
+		"| {count wire.MaxStandaloneTxnKeys} of each |",
 		"| Keys and values in the request | {size wire.MaxTxnBytes} in one partition;",
 		"| Length of a hold | {time hold.Time}, or four round trips between the replicas; {time hold.MaxTime} with",
 		"| Reads that wait for one key | {count hold.MaxReaders};",
