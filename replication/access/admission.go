@@ -36,9 +36,14 @@ func (g *Guard) Admit() Admission {
 	if !g.Enabled() {
 		return Admission{}
 	}
-	running := g.admissions.current.Load()
-	running.Add(1)
-	return Admission{running}
+	for {
+		running := g.admissions.current.Load()
+		running.Add(1)
+		if g.admissions.current.Load() == running { // otherwise renew may have dropped it
+			return Admission{running}
+		}
+		running.Add(-1)
+	}
 }
 
 // End means that the request will write nothing more.

@@ -4,7 +4,6 @@ import (
 	"slices"
 
 	"kvd/cmd/kvd/internal/frontend/tcp"
-	"kvd/replication/access"
 )
 
 // This file is the part of a Pipeline that runs on an event loop, and therefore must not block. In
@@ -15,9 +14,8 @@ import (
 // started is a batch that an event loop has started. Its commands may have taken effect, so they
 // must be neither authorized nor executed again. Its replies are provisional until finishStarted.
 type started struct {
-	batch     Batch
-	group     Group
-	admission access.Admission
+	batch Batch
+	group Group
 }
 
 // Dispatch is the part of tcp.Shared.TryServe that follows the parsing of all input. It calls
@@ -36,8 +34,7 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 		}
 	}
 
-	admission := p.caller.Admit()
-	defer func() { admission.End() }()
+	p.beginWrites()
 	if _, refusal := p.protocol.CountAuthorized(p.Requests, p.caller.Scope()); refusal != nil {
 		return tcp.Dedicated // Serve repeats the check, and replies with the refusal
 	}
@@ -52,8 +49,7 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 		return tcp.Dedicated
 	}
 
-	p.started = started{batch: b, group: group, admission: admission}
-	admission = access.Admission{}
+	p.started = started{batch: b, group: group}
 	group.Start(p.Conn) // from here on, another goroutine may own the session
 	return tcp.Started
 }
@@ -80,7 +76,6 @@ func (p *Pipeline[R]) finishStarted() {
 	p.started = started{}
 	p.IsClosing = true // after a panic, Serve must not execute the commands again
 	next, slowest := s.group.Finish()
-	s.admission.End()
 	p.endStep(s.batch, next, slowest)
 	done, err := p.protocol.EndBatch()
 	p.Requests = slices.Delete(p.Requests, 0, done)

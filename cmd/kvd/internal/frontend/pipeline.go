@@ -131,6 +131,7 @@ type Pipeline[R any] struct {
 	hasStalled bool    // see ErrStalled
 	width      int     // for the next step of the executor
 	started    started // the batch that an event loop has started, if any; see eventloop.go
+	admission  access.Admission
 }
 
 // NewPipeline returns the command loop for a protocol that appends its replies to *out.
@@ -142,6 +143,7 @@ func NewPipeline[R any](c *tcp.Conn, x Executor, protocol Protocol[R], caller *C
 
 // Serve implements tcp.Session. It first executes any commands that an event loop has left.
 func (p *Pipeline[R]) Serve() (isIdle bool) {
+	defer p.endWrites() // also after a panic
 	for err := p.ReadErr; err != tcp.ErrIdle; err = p.protocol.Gather() {
 		p.executeAll()
 		if err != nil {
@@ -172,9 +174,8 @@ func (p *Pipeline[R]) executeAll() {
 			n++
 		}
 		if n == 0 {
-			admission := p.caller.Admit()
+			p.beginWrites()
 			p.protocol.ExecuteOne(&reqs[0])
-			admission.End()
 			p.settle()
 			_ = p.sendIfLarge() // it sets IsClosing
 		} else if p.ExecuteBatches(reqs[:n]) != nil {
@@ -187,6 +188,18 @@ func (p *Pipeline[R]) executeAll() {
 		p.admit()
 	}
 	p.reset()
+}
+
+// beginWrites must precede each authorization. A change of the users then waits for the commands
+// until their replies are sent; see access.Admission.
+func (p *Pipeline[R]) beginWrites() {
+	p.endWrites()
+	p.admission = p.caller.Admit()
+}
+
+func (p *Pipeline[R]) endWrites() {
+	p.admission.End()
+	p.admission = access.Admission{}
 }
 
 // reset forgets the effects of the executed commands on the rest of their pipeline.
@@ -219,7 +232,7 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 	var checked access.Scope
 	for authorized := 0; len(reqs) > 0; {
 		var refusal, err error
-		admission := p.caller.Admit()
+		p.beginWrites()
 		if scope := p.caller.Scope(); authorized == 0 || !scope.Confirms(checked) {
 			authorized, refusal = p.protocol.CountAuthorized(reqs, scope)
 			checked = scope
@@ -234,7 +247,6 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 			p.caller.CountDenied(refusal)
 			err = p.protocol.Deny(reqs, refusal)
 		}
-		admission.End()
 
 		if err == nil {
 			err = p.sendIfLarge()
@@ -292,6 +304,7 @@ func (p *Pipeline[R]) settle() {
 
 // sendReplies sends the buffered replies.
 func (p *Pipeline[R]) sendReplies() (err error) {
+	p.endWrites()
 	p.AllowQueue(p.caller.IsAuthenticated())
 	*p.out, err = p.Send(*p.out)
 	return err
