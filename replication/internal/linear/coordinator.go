@@ -124,8 +124,12 @@ func (c *coordinator) Decide(t *cas.Txn) {
 		c.Retry(true)
 		return
 	}
-	if isWaiting, _ := c.awaitsHolds(e, l, wire.NewTransact(t.Txn)); isWaiting { // no write fails
+	switch isWaiting, err := c.awaitsHolds(e, l, wire.NewTransact(t.Txn)); {
+	case isWaiting:
 		c.deferred = t
+		return
+	case err != nil: // a long hold
+		c.Retry(false)
 		return
 	}
 	c.deferred = nil

@@ -90,3 +90,40 @@ func TestMoreClientsDoNotSlowContendedTransfersDown(t *testing.T) {
 		t.Errorf("8 clients make %d transfers, and 40 make %d", few, many)
 	}
 }
+
+func holdLong(t *testing.T, p *pair, key string) {
+	read := readsOf(key)
+	read.Txn.Hold, read.Txn.HoldMillis = true, wire.MaxHoldMillis
+	send(p.Cluster, p.other, read, sim.Timeout).await(t, p.Cluster)
+}
+
+func TestTransactionWaitsForALongHoldWithoutItsLocks(t *testing.T) {
+	p := newPair(t)
+	holdLong(t, p, p.a)
+	began := p.Net.Now()
+	blind := send(p.Cluster, p.home, p.writes("blind"), 10*time.Second)
+	p.RunFor(20 * time.Millisecond)
+	txn := p.writes("holder").Txn
+	txn.Checks = []wire.Check{{Key: []byte(p.a), If: wire.IfValue, Have: []byte("old")}}
+	holder := send(p.Cluster, p.other, wire.NewTransact(txn), 10*time.Second).await(t, p.Cluster)
+	if blind.await(t, p.Cluster); holder.err != nil || blind.err != nil || p.Net.Now()-began > time.Second {
+		t.Errorf("after %v, the holder has %v, and the other transaction %v", p.Net.Now()-began, holder.err, blind.err)
+	}
+}
+
+func TestTransactionThatTimesOutAtAKeyDeposesNoLeader(t *testing.T) {
+	p := newPair(t)
+	key := p.KeysLedBy(p.home, 20)[19]
+	round := func() uint64 {
+		p.MustCommit(t, p.other, fixture.CommitWrites("v", key))
+		return p.home.Replica.PromisedRound(ring.PartitionOf([]byte(key)))
+	}
+	before := round()
+	holdLong(t, p, p.a)
+	if c := send(p.Cluster, p.other, p.writes("new"), 2*time.Second).await(t, p.Cluster); c.err == nil {
+		t.Fatal("the transaction has passed the hold")
+	}
+	if after := round(); after != before {
+		t.Errorf("another partition of the leader has gone from round %d to %d", before, after)
+	}
+}

@@ -49,6 +49,12 @@ func (r *casOp) awaitsHolds(e *env.Env, l *leaderOp, op *wire.Op) (bool, error) 
 		r.leaveHolds()
 		return false, err
 	}
+	// The holder may be about to wait for the intents of this transaction in other partitions.
+	if t := op.Txn; t != nil && t.Step.Locks() && !t.Step.MayWait && wait > hold.MaxTime {
+		r.leaveHolds()
+		r.turn = nil // the next try is a new request
+		return false, wire.ErrLocked
+	}
 	r.wasDeferred = true
 	r.wakeIn(e, min(wait, env.CheckInterval)) // the leader may change meanwhile
 	return true, nil
