@@ -51,7 +51,10 @@ func (op *vectorOp) width() int {
 }
 
 // noteTurn is called when a client has taken or renewed holds.
-func (t *Turns) noteTurn(e *env.Env) { t.until.Store(int64(e.Now.Since + turnMemory)) }
+func (t *Turns) noteTurn(e *env.Env, txn *wire.Txn) {
+	until := e.Now.Since + turnMemory + time.Duration(txn.HoldMillis)*time.Millisecond
+	t.until.Store(max(t.until.Load(), int64(until)))
+}
 
 // updateTurns passes the checks of a transaction to their leaders, which release or renew the holds
 // on those keys. Nothing waits for that.
@@ -64,7 +67,7 @@ func (r *Reader) updateTurns(t *wire.Txn, deadline time.Duration) {
 
 	checks := slices.Clip(t.Checks)
 	if t.Hold {
-		r.Turns.noteTurn(e)
+		r.Turns.noteTurn(e, t)
 		for _, key := range t.Reads {
 			checks = append(checks, wire.Check{Key: key})
 		}

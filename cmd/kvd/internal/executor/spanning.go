@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/client"
 	"kvd/replication/ring"
 )
 
@@ -68,6 +69,7 @@ const (
 // runHolding repeats a large command that has met a conflict. It holds all keys that it reads until
 // its commit has locked them, because any of them may change in that time.
 func (r *runner) runHolding(ctx context.Context, j *job, lastAttempt time.Duration) error {
+	r.declaredKeys = len(j.keys)
 	for range maxSlowConflicts {
 		r.holdTime = max(r.holdTime, holdMargin*lastAttempt)
 		j.slowConflicts = 0 // the holds need no renewal
@@ -86,6 +88,19 @@ func (r *runner) runHolding(ctx context.Context, j *job, lastAttempt time.Durati
 		lastAttempt = time.Since(began)
 	}
 	return errContended
+}
+
+// releaseHolds ends the long holds of an attempt that has failed. If that fails too, they expire.
+func (r *runner) releaseHolds() {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.ctx), time.Second)
+	defer cancel()
+	checks := make([]client.Check, len(r.held)) // without a condition
+	for i, k := range r.held {
+		checks[i].Key = k.key
+	}
+	if len(checks) > 0 {
+		_, _ = r.store.Transact(ctx, client.Txn{Checks: checks})
+	}
 }
 
 // runInQueue executes a command in the queue for the hash tag of key.
