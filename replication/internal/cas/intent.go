@@ -3,6 +3,7 @@ package cas
 import (
 	"cmp"
 	"errors"
+	"math"
 	"slices"
 
 	"kvd/replication/wire"
@@ -189,8 +190,11 @@ func (c *committer) intentWithClaim(t *Txn) *intent {
 // only to die at the next one, and each death would send a transaction to the end of the queue.
 func (c *committer) wake(in *intent) {
 	rank := func(w blockedRequest) uint64 {
-		if t := w.request.Txn; t != nil && t.is(wire.Prepare) {
+		switch t := w.request.Txn; {
+		case t != nil && t.is(wire.Prepare):
 			return t.Step.Age
+		case t != nil && t.Hold && w.request.IsRead: // its hold defers only later writes
+			return math.MaxUint64
 		}
 		return 0
 	}
