@@ -283,7 +283,7 @@ func (b *bench) observe(mayHaveChanged func(key string) bool) state {
 // prepare makes the reads that a request depends on.
 func (b *bench) prepare(c *connection, q request) request {
 	q.commands = slices.Clone(q.commands)
-	q.isAtomic = b.isCluster && b.bucket == atomicBucket
+	q.isAtomic = b.isCluster && b.bucket == atomicBucket && !q.isBulk()
 	for i, cmd := range q.commands {
 		if strings.Contains(cmd.line, "$version") {
 			c.version = "1"

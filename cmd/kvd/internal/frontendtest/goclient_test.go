@@ -309,6 +309,10 @@ var goMethods = map[string][]goMethod{"": {
 		})
 		return fmt.Sprint(len(value)), err
 	}},
+	{"UpdateWith", "SET a 7 EX 2h:s", func(g goCall) (string, error) {
+		seven := func([]byte) ([]byte, error) { return g.value("7"), nil }
+		return okUnless(g.UpdateWith(g.ctx, g.a, seven, client.WriteOptions{TTL: 2 * time.Hour}))
+	}},
 	{"Transact", "MSET a 7 b 8", func(g goCall) (string, error) {
 		r, err := g.Transact(g.ctx, client.Txn{Reads: [][]byte{g.a},
 			Checks: []client.Check{{Key: g.b, If: client.IfValue(g.value("20"))}},
