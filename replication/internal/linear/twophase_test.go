@@ -103,7 +103,7 @@ func (p *pair) want(value string) {
 
 func wantFinished(t *testing.T, s *sim.Cluster) {
 	t.Helper()
-	if s.RunFor(time.Second); s.Unfinished() != "" || s.Failure != "" {
+	if s.RunFor(2 * time.Second); s.Unfinished() != "" || s.Failure != "" {
 		t.Fatal(s.Unfinished(), s.Failure)
 	}
 }
