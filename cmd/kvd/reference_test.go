@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"os"
 	"regexp"
 	"slices"
@@ -58,64 +59,170 @@ func checkGeneratedPage(t *testing.T, path, want string) {
 		"page: %s\ncode: %s", path, gotLines[i], wantLines[i])
 }
 
-// commandReference returns the generated part of docs/reference/commands.md.
-func commandReference(t *testing.T, root *cobra.Command) string {
-	var index, body strings.Builder
-	shared := cli.FlagsInGroup(findCommand(t, root, "get"), cli.ClientFlagGroup)
-	index.WriteString("\n| group | command | description |\n|---|---|---|\n")
-	for _, g := range root.Groups() {
-		fmt.Fprintf(&body, "\n## %s commands\n", g.Title)
-		title := g.Title
-		for _, top := range root.Commands() {
-			if top.GroupID != g.ID || !top.IsAvailableCommand() {
-				continue
-			}
-			fmt.Fprintf(&index, "| %s | [`kvd %s`](#kvd-%[2]s) | %s |\n", title, top.Name(), tableCell(top.Short))
-			title = ""
-			for _, cmd := range commandTree(top) {
-				if cmd == top || top.Name() != "completion" { // cobra supplies the help for each shell
-					writeCommandSection(&body, cmd, shared)
-				}
-			}
-		}
-	}
-	_, global := cli.SplitUngroupedFlags(root)
-	index.WriteString("\n## Global flags\n\nEvery command accepts these flags, as well as `-h` and `--help`.\n")
-	writeFlagTable(&index, global)
-	index.WriteString("\n## Connection flags\n\nCommands that connect to a node accept these flags. " +
-		"See [Connecting](../cli.md#connecting) for examples.\n")
-	writeFlagTable(&index, shared)
-	return index.String() + body.String()
+// commandPage writes the generated part of docs/reference/commands.md. The help of a command must be complete by
+// itself, but the page states each flag and paragraph once.
+type commandPage struct {
+	strings.Builder
+	t       *testing.T
+	shared  map[string]flagRow // by name; see sharedFlags
+	written map[string]bool    // paragraphs
 }
 
-// writeCommandSection describes one command. It repeats a connection flag only if the command
-// describes that flag differently than shared does.
-func writeCommandSection(b *strings.Builder, cmd *cobra.Command, shared []*pflag.Flag) {
-	own, _ := cli.SplitUngroupedFlags(cmd)
-	usage := strings.TrimSuffix(cmd.UseLine(), " [flags]")
-	if cmd.HasAvailableSubCommands() && cmd.Use == cmd.Name() {
-		usage += " COMMAND"
+// repeatedHelp has the sentence that replaces a repeated paragraph, by the first words of that paragraph. It is empty
+// if the paragraph continues the preceding one.
+var repeatedHelp = map[string]string{
+	"For each argument NAME=HOST": "It writes the same files as [`kvd setup init`](#kvd-setup-init).",
+	"URL names":                   "URL is a [backup location](object-stores.md#urls).",
+	"s3://":                       "",
+	"S3 credentials":              "",
+	"A right covers":              "[`kvd user add`](#kvd-user-add) explains prefixes and rights.",
+	"Conditional writes":          "",
+}
+
+func commandReference(t *testing.T, root *cobra.Command) string {
+	groups := map[string][]*cobra.Command{}
+	var all []*cobra.Command
+	for _, top := range root.Commands() {
+		if top.GroupID == "" || !top.IsAvailableCommand() {
+			continue
+		}
+		tree := commandTree(top)
+		if top.Name() == "completion" { // cobra supplies the help for each shell
+			tree = []*cobra.Command{top}
+		}
+		groups[top.GroupID] = append(groups[top.GroupID], tree...)
+		all = append(all, tree...)
 	}
-	fmt.Fprintf(b, "\n### %s\n\n%s.\n\n```text\n%s [flags]\n```\n", cmd.CommandPath(), markdownText(cmd.Short), usage)
-	for paragraph := range strings.SplitSeq(strings.TrimSpace(cmd.Long), "\n\n") {
-		writeParagraph(b, strings.Trim(paragraph, "\n"))
+	p := &commandPage{t: t, shared: sharedFlags(all), written: map[string]bool{}}
+
+	p.WriteString("\n| group | commands |\n|---|---|\n")
+	for _, g := range root.Groups() {
+		tops := slices.DeleteFunc(slices.Clone(groups[g.ID]), func(c *cobra.Command) bool { return c.Parent() != root })
+		fmt.Fprintf(p, "| %s | %s |\n", g.Title, commandLinks(tops))
 	}
-	if cmd.HasExample() {
-		fmt.Fprintf(b, "\nExamples:\n\n```text\n%s\n```\n", unindent(cmd.Example))
-	}
-	connection := cli.FlagsInGroup(cmd, cli.ClientFlagGroup)
-	for i, f := range connection {
-		if f.Usage != shared[i].Usage {
-			own = append(own, f)
+
+	_, global := cli.SplitUngroupedFlags(root)
+	p.WriteString("\n## Global flags\n\nEvery command accepts these flags, as well as `-h` and `--help`.\n")
+	writeFlagTable(&p.Builder, flagRows(global))
+	p.writeConnectionFlags(all, cli.FlagsInGroup(findCommand(t, root, "get"), cli.ClientFlagGroup))
+	p.WriteString("\n## Shared flags\n\nEach command below names those of these flags that it accepts.\n")
+	writeFlagTable(&p.Builder, slices.SortedFunc(maps.Values(p.shared), func(a, b flagRow) int {
+		return cmp.Compare(a.name, b.name)
+	}))
+
+	for _, g := range root.Groups() {
+		fmt.Fprintf(p, "\n## %s commands\n", g.Title)
+		for _, cmd := range groups[g.ID] {
+			p.writeCommand(cmd)
 		}
 	}
-	writeFlagTable(b, own)
-	if len(connection) > 0 {
-		b.WriteString("\nThis command accepts the [connection flags](#connection-flags).\n")
+	return p.String()
+}
+
+func commandLinks(commands []*cobra.Command) string {
+	var links []string
+	for _, cmd := range commands {
+		path := cmd.CommandPath()
+		links = append(links, fmt.Sprintf("[`%s`](#%s)", strings.TrimPrefix(path, "kvd "),
+			strings.ReplaceAll(path, " ", "-")))
+	}
+	return strings.Join(links, ", ")
+}
+
+// sharedFlags returns the flags that several commands describe alike. If a name has several meanings, only the most
+// frequent one is shared.
+func sharedFlags(commands []*cobra.Command) map[string]flagRow {
+	shared, uses := map[string]flagRow{}, map[flagRow]int{}
+	for _, cmd := range commands {
+		own, _ := cli.SplitUngroupedFlags(cmd)
+		for _, row := range flagRows(own) {
+			uses[row]++
+			if uses[row] > max(1, uses[shared[row.name]]) {
+				shared[row.name] = row
+			}
+		}
+	}
+	return shared
+}
+
+// writeConnectionFlags describes the connection flags, the commands that lack them, and the commands that describe one
+// of them differently.
+func (p *commandPage) writeConnectionFlags(commands []*cobra.Command, usual []*pflag.Flag) {
+	var without []*cobra.Command
+	variants := map[flagRow][]*cobra.Command{}
+	for _, cmd := range commands {
+		flags := cli.FlagsInGroup(cmd, cli.ClientFlagGroup)
+		if len(flags) == 0 && !connects(cmd) && connects(cmd.Parent()) {
+			without = append(without, cmd)
+		}
+		for i, f := range flags {
+			if f.Usage != usual[i].Usage {
+				variants[newFlagRow(f)] = append(variants[newFlagRow(f)], cmd)
+			}
+		}
+	}
+
+	fmt.Fprintf(p, "\n## Connection flags\n\nThese flags select the node; see [Connecting](../cli.md#connecting) "+
+		"for examples. All commands accept them, except %s.\n", commandLinks(without))
+	writeFlagTable(&p.Builder, flagRows(usual))
+
+	p.WriteString("\nSome commands give a flag another meaning:\n\n| commands | flag | description |\n|---|---|---|\n")
+	for _, row := range slices.SortedFunc(maps.Keys(variants), func(a, b flagRow) int {
+		return cmp.Compare(a.description, b.description)
+	}) {
+		fmt.Fprintf(p, "| %s | `--%s` | %s |\n", commandLinks(variants[row]), row.name, row.description)
+	}
+}
+
+// connects reports whether cmd or one of its subcommands has the connection flags.
+func connects(cmd *cobra.Command) bool {
+	return len(cli.FlagsInGroup(cmd, cli.ClientFlagGroup)) > 0 || slices.ContainsFunc(cmd.Commands(), connects)
+}
+
+func (p *commandPage) writeCommand(cmd *cobra.Command) {
+	fmt.Fprintf(p, "\n### %s\n", cmd.CommandPath())
+	if usage := strings.TrimSuffix(cmd.UseLine(), " [flags]"); usage != cmd.CommandPath() {
+		fmt.Fprintf(p, "\n`%s`\n", usage)
+	}
+	for paragraph := range strings.SplitSeq(strings.TrimSpace(cmp.Or(cmd.Long, cmd.Short+".")), "\n\n") {
+		writeParagraph(&p.Builder, p.once(strings.Trim(paragraph, "\n")))
+	}
+	if cmd.HasExample() {
+		fmt.Fprintf(p, "\n```text\n%s\n```\n", unindent(cmd.Example))
+	}
+
+	flags, _ := cli.SplitUngroupedFlags(cmd)
+	var own []flagRow
+	var shared []string
+	for _, row := range flagRows(flags) {
+		if p.shared[row.name] == row {
+			shared = append(shared, "`--"+row.name+"`")
+		} else {
+			own = append(own, row)
+		}
+	}
+	writeFlagTable(&p.Builder, own)
+	if len(shared) > 0 {
+		fmt.Fprintf(p, "\n[Shared flags](#shared-flags): %s\n", strings.Join(shared, ", "))
 	}
 	if len(cli.FlagsInGroup(cmd, cli.ServerFlagGroups[0])) > 0 {
-		b.WriteString("\nThe flags of this command are the [server settings](settings.md#server-settings).\n")
+		p.WriteString("\nThe flags of this command are the [server settings](settings.md#server-settings).\n")
 	}
+}
+
+// once returns a paragraph of help, or its replacement from repeatedHelp if the page already has it.
+func (p *commandPage) once(paragraph string) string {
+	if !p.written[paragraph] {
+		p.written[paragraph] = true
+		return paragraph
+	}
+	for start, replacement := range repeatedHelp {
+		if strings.HasPrefix(strings.TrimSpace(paragraph), start) {
+			return replacement
+		}
+	}
+	p.t.Errorf("repeatedHelp has no replacement for the paragraph %q", paragraph)
+	return paragraph
 }
 
 var (
@@ -156,13 +263,30 @@ func markdownText(s string) string {
 
 func tableCell(s string) string { return strings.ReplaceAll(markdownText(s), "|", `\|`) }
 
-func writeFlagTable(b *strings.Builder, flags []*pflag.Flag) {
-	if len(flags) > 0 {
-		b.WriteString("\n| flag | default | description |\n|---|---|---|\n")
-	}
+// flagRow describes a flag. All fields but name are Markdown.
+type flagRow struct{ name, synopsis, value, description string }
+
+func newFlagRow(f *pflag.Flag) flagRow {
+	value, description := defaultAndUsage(f)
+	return flagRow{f.Name, flagCell(f), value, description}
+}
+
+func flagRows(flags []*pflag.Flag) (rows []flagRow) {
 	for _, f := range flags {
-		value, usage := defaultAndUsage(f)
-		fmt.Fprintf(b, "| %s | %s | %s |\n", flagCell(f), value, usage)
+		rows = append(rows, newFlagRow(f))
+	}
+	return rows
+}
+
+func writeFlagTable(b *strings.Builder, rows []flagRow) {
+	if len(rows) > 0 {
+		b.WriteString("\n| flag | description |\n|---|---|\n")
+	}
+	for _, row := range rows {
+		if row.value != "" {
+			row.description += " (default: " + row.value + ")"
+		}
+		fmt.Fprintf(b, "| %s | %s |\n", row.synopsis, row.description)
 	}
 }
 
@@ -185,7 +309,7 @@ func defaultAndUsage(f *pflag.Flag) (value, usage string) {
 		return tableCell(m[2]), tableCell(m[1])
 	}
 	isZero := slices.Contains([]string{"0", "0s", "false"}, f.DefValue)
-	if f.DefValue != "" && f.DefValue != "[]" && (!isZero || isSetting(f)) {
+	if f.DefValue != "" && f.DefValue != "[]" && (!isZero || isSetting(f) && f.DefValue != "false") {
 		value = "`" + strings.Replace(f.DefValue, "h0m0s", "h", 1) + "`"
 	}
 	return value, tableCell(usage)
@@ -197,28 +321,31 @@ func isSetting(f *pflag.Flag) bool { return f.Annotations[cli.SettingAnnotation]
 func settingReference(t *testing.T, root *cobra.Command) string {
 	var b strings.Builder
 	listed := map[string]bool{}
-	table := func(title string, flags []*pflag.Flag) {
-		fmt.Fprintf(&b, "\n### %s\n\n| flag | environment variable | TOML key | default | description |\n"+
-			"|---|---|---|---|---|\n", title)
+	settings := func(flags []*pflag.Flag) (rows []flagRow) {
 		for _, f := range flags {
-			if !isSetting(f) {
-				continue
+			if isSetting(f) {
+				listed[f.Name] = true
+				rows = append(rows, newFlagRow(f))
 			}
-			listed[f.Name] = true
-			value, usage := defaultAndUsage(f)
-			fmt.Fprintf(&b, "| %s | `%s` | `%s` | %s | %s |\n", flagCell(f), cli.EnvironmentName(f.Name), f.Name,
-				cmp.Or(value, "not set"), usage)
 		}
+		return rows
 	}
+
 	b.WriteString("\n## Server settings\n\nThese settings apply to `kvd serve`, and to `kvd` without a command.\n")
 	for _, g := range cli.ServerFlagGroups {
-		table(g.Title, cli.FlagsInGroup(findCommand(t, root, "serve"), g))
+		fmt.Fprintf(&b, "\n### %s\n", g.Title)
+		writeFlagTable(&b, settings(cli.FlagsInGroup(findCommand(t, root, "serve"), g)))
 	}
-	b.WriteString("\n## Client settings\n\nThese settings apply to the commands that connect to a node.\n")
+
 	put := findCommand(t, root, "put")
 	own, global := cli.SplitUngroupedFlags(put)
-	table(cli.ClientFlagGroup.Title, cli.FlagsInGroup(put, cli.ClientFlagGroup))
-	table("Writes and output", append(own, global...))
+	var names []string
+	for _, row := range settings(slices.Concat(cli.FlagsInGroup(put, cli.ClientFlagGroup), own, global)) {
+		names = append(names, "`--"+row.name+"`")
+	}
+	fmt.Fprintf(&b, "\n## Client settings\n\nThese [flags of the other commands](commands.md#global-flags) "+
+		"are settings too: %s.\n", strings.Join(names, ", "))
+
 	for _, name := range cli.SettingNames(root) {
 		if !listed[name] {
 			t.Errorf("the setting %s is in no section of docs/reference/settings.md", name)

@@ -23,8 +23,9 @@ This page lists every Prometheus metric that kvd defines. A node serves its metr
 [admin listener](../monitoring.md#admin-listener), together with the standard ~go_*~ and ~process_*~ metrics of the
 Prometheus Go client. [Monitoring](../monitoring.md#alerts) explains which metrics to alert on.
 
-Each metric describes the node that reports it, unless its description says otherwise. Counters start at 0 when the
-node starts. [Concepts](../concepts.md) defines terms such as partition, voter and incarnation.
+A metric whose name ends in ~_total~ is a counter, which starts at 0 when the node starts. The others are gauges, except
+for the histogram ~kvd_request_duration_seconds~. Labels follow the name in braces. Each metric describes the node that
+reports it, unless its description says otherwise. [Concepts](../concepts.md) defines terms such as partition and voter.
 
 <!-- Generated from the code. To update: KVD_UPDATE_DOCS=1 go test ./cmd/kvd/... -run TestMetricsReference -->
 `
@@ -66,7 +67,7 @@ func TestMetricsReference(t *testing.T) {
 		if s.intro != "" {
 			page += strings.ReplaceAll(s.intro, "~", "`") + "\n\n"
 		}
-		page += "| Metric | Type | Labels | Description |\n|---|---|---|---|\n"
+		page += "| Metric | Description |\n|---|---|\n"
 		belongs := regexp.MustCompile("^kvd_(" + s.pattern + ")")
 		for _, name := range slices.Sorted(maps.Keys(rows)) {
 			if belongs.MatchString(name) {
@@ -85,7 +86,7 @@ func TestMetricsReference(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, m := range regexp.MustCompile(`"(kvd_\w+)"`).FindAllStringSubmatch(string(code), -1) {
-			if !strings.Contains(page, "`"+m[1]+"`") {
+			if !strings.Contains(page, "| `"+m[1]+"`") && !strings.Contains(page, "| `"+m[1]+"{") {
 				t.Errorf("%s defines %s, but neither standaloneMetrics nor memberMetrics exports it", source, m[1])
 			}
 		}
@@ -114,13 +115,31 @@ func metricRows(t *testing.T) map[string]string {
 			if !strings.HasPrefix(f.GetName(), "kvd_") {
 				continue
 			}
+			name := f.GetName()
+			if got := strings.ToLower(f.GetType().String()); got != statedMetricType(name) {
+				t.Errorf("%s is a %s, but metricsIntro calls it a %s", name, got, statedMetricType(name))
+			}
+
 			var labels []string
 			for _, l := range f.GetMetric()[0].GetLabel() {
-				labels = append(labels, "`"+l.GetName()+"`")
+				labels = append(labels, l.GetName())
 			}
-			rows[f.GetName()] = fmt.Sprintf("| `%s` | %s | %s | %s |\n", f.GetName(),
-				strings.ToLower(f.GetType().String()), strings.Join(labels, ", "), f.GetHelp())
+			if len(labels) > 0 {
+				name += "{" + strings.Join(labels, ",") + "}"
+			}
+			rows[f.GetName()] = fmt.Sprintf("| `%s` | %s |\n", name, f.GetHelp())
 		}
 	}
 	return rows
+}
+
+// statedMetricType returns the type that metricsIntro gives a metric.
+func statedMetricType(name string) string {
+	switch {
+	case strings.HasSuffix(name, "_total"):
+		return "counter"
+	case name == "kvd_request_duration_seconds":
+		return "histogram"
+	}
+	return "gauge"
 }
