@@ -80,7 +80,8 @@ func checkFlags(t *testing.T, root *cobra.Command, at, line string) {
 // TestManualLinks checks that the files and headings that the pages link to exist.
 func TestManualLinks(t *testing.T) {
 	testform.SkipRace(t, "it checks text")
-	for _, name := range append(kvdtest.ManualPages(t, "../.."), "bench/peers/README.md") {
+	forContributors := []string{"bench/peers/README.md", "cmd/kvprove/failure-modes.md", "cmd/kvprove/guarantees.md"}
+	for _, name := range append(kvdtest.ManualPages(t, "../.."), forContributors...) {
 		checkLinks(t, filepath.Join("..", "..", name))
 	}
 }

@@ -14,11 +14,11 @@ import (
 
 func TestGuaranteesNameRealTests(t *testing.T) {
 	checkTestLinks(t, "docs/guarantees.md")
-	checkTestLinks(t, "docs/reference/further-guarantees.md")
+	checkTestLinks(t, "cmd/kvprove/guarantees.md")
 }
 
 func TestFailureModesNameRealTests(t *testing.T) {
-	checkTestLinks(t, "docs/reference/failure-modes.md")
+	checkTestLinks(t, "cmd/kvprove/failure-modes.md")
 }
 
 // checkTestLinks checks that every test named on a page is a link to the file and package that
