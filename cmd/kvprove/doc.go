@@ -28,8 +28,8 @@
 //   - Process testing: real nodes are killed, paused, isolated and given full disks under load.
 //   - Fuzzing: every decoder has a fuzz target.
 //
-// guarantees.md names the tests of each guarantee, and failure-modes.md those that guard against the
-// known failures of other engines.
+// guarantees.md names the tests of each guarantee, and failure-modes.md those that guard against
+// the known failures of other engines.
 //
 // Some randomized tests are extended with go test directly:
 //

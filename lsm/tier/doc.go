@@ -10,6 +10,6 @@
 // are safe for concurrent use, and an object is durable when Put returns. [ErrAway] marks failures
 // that are worth retrying.
 //
-// docs/reference/object-stores.md#tiering describes which SSTables move, the limits on requests and
-// memory, and the timeouts.
+// docs/reference/object-stores.md#tiering describes which SSTables move, and
+// kvd/lsm/internal/remote the limits on requests and memory, and the timeouts.
 package tier

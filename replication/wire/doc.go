@@ -24,6 +24,32 @@
 // are present, and limit the number of elements. Decoding a message therefore takes at most a few
 // times its size in memory, plus 2 MiB (12 MiB for a transaction).
 //
+// # Members requests between nodes
+//
+// Besides the changes that the manual lists, nodes send each other these:
+//
+//   - confirm-empty precedes the bootstrap of nodes that have a member list. Only a node that has
+//     no data and waits for its cluster accepts it. Its response has "level", the highest feature
+//     level that it allows, and "disk", the ID of its disk; version 1.2 omits both. The first
+//     topology records those disks at level 11, and the member list has them until the bootstrap is
+//     complete.
+//   - The dry run of a join returns "topology" if the node may start without the change, because
+//     only its empty disk is new.
+//   - holding counts the keys that the receiver has in "bucket". At level 11, a member that changes
+//     a rule adds "thorough", and continues at the partition "next" of the response by sending it
+//     as "from". With "purge", the receiver deletes the objects without a value, provided that the
+//     bucket is closed and the request has its epoch. It ignores these three fields in the request
+//     of a client. With "purge_expired", it treats all expired values as deleted.
+//
+// Members publish the claim of a former cluster in the setting claimed-by, and the dismissed
+// cluster IDs in kept-over.
+//
+// # Clients of version 1.2
+//
+// The fields takes_attempts and takes_spans of a Ring are always true, because such a client needs
+// them. A refusal has status 12 and a prefix in its text, instead of a status of its own, because
+// such a client would report a write with an unknown status as having an unknown outcome.
+//
 // # Concurrency and errors
 //
 // The package has no mutable global state. Decoded values alias the message. An invalid message

@@ -10,7 +10,18 @@
 // capture. No writer waits for this.
 //
 // Captures are in the memory of the partition leader, or of the standalone node, and are lost when
-// the leader's Paxos round ends. docs/reference/protocol.md specifies the messages.
+// the leader's Paxos round ends.
+//
+// The request is a synced Read with bit 6 of its flags (see docs/reference/protocol.md), of any key
+// in the tag's partition that has the prefix. The ID 0, 0 begins a capture, and the ID from that
+// response ends it.
+//
+//	after the key: field prefix, field ( ID, tag )
+//	response:      u8 result, ID, ( field key, field value, uvarint version, uvarint expiry )*
+//	ID:            uvarint round, uvarint number
+//
+// The result is 0 for success, 1 if the node does not have the capture or cannot begin one, and 2
+// if there were too many writes. A deleted key has the version 0.
 package capture
 
 import (

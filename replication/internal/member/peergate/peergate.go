@@ -39,7 +39,9 @@ import (
 //
 //	n u8 | n × (disk u64 | position u64)
 //
-// Numbers are little endian. Unknown flags and trailing bytes are ignored.
+// Numbers are little endian. Unknown flags and trailing bytes are ignored, so the backup and since
+// are sent at any feature level. The sightings exist only at level 11. Since tells which of two
+// clusters is the former one.
 type Claim struct {
 	Cluster, Disk       uint64
 	Generation, Version uint64 // of the sender's topology
@@ -113,7 +115,9 @@ func DecodeClaim(b []byte) *Claim {
 	return p
 }
 
-// Reasons for rejecting a peer. Wire values.
+// Reasons for rejecting a peer, with which the receiver closes the new connection. It keeps any
+// existing one. Only a node that has dialed acts on a rejection: it refuses clients while most
+// peers reject it, and a duplicate exits after 12 s if none admits it. Wire values.
 const (
 	// RejectForeign: the caller has the name of a member, but belongs to another cluster.
 	RejectForeign = "another cluster"
