@@ -4,6 +4,9 @@
 // which members to gossip with, encodes its table for them, and merges the tables that they send.
 // It reads no clock and sends nothing: the caller passes in the time and carries the messages.
 //
+// A broken link marks neither of its nodes as down, because their heartbeats travel through the
+// other members.
+//
 // Gossip reports only which members are up. The set of members comes from the topology, through
 // [Membership.SetMembers].
 //
