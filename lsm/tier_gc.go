@@ -40,7 +40,8 @@ import (
 
 // markerTable is the SSTable number in the names of markers. A marker shows that the store is the
 // one that the database has written to and not, for example, the empty mount point of a disk. It
-// also lets a clone, which has the same owner ID, detect that it is not the only writer.
+// also lets a clone, which has the same owner ID, detect that it is not the only writer. A database
+// writes one at Close and, with the default options, every six hours.
 const markerTable = 0
 
 // keepsTail is called when no version lists the remote SSTable t anymore. It reports whether the
