@@ -20,7 +20,7 @@ import (
 )
 
 // Checker records every write of a simulation and checks the invariants, which are named as in
-// docs/guarantees.md.
+// cmd/kvprove/guarantees.md.
 //
 // It observes the disk work of the nodes, and so also knows the writes that no client has heard of.
 // A write is identified by its key and its dot, the unique number that its coordinator issued (see

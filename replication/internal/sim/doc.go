@@ -42,11 +42,11 @@
 //
 // [RunSeeds] draws a cluster, its links, a workload and faults from each seed. After the faults
 // have ended, the replicas must converge within the time and the traffic that [Convergence] allows,
-// and [Checker] verifies the invariants of docs/guarantees.md. A failure prints the command that
-// repeats its seed. Add -sim.trace to see the events of each node.
+// and [Checker] verifies the invariants of cmd/kvprove/guarantees.md. A failure prints the command
+// that repeats its seed. Add -sim.trace to see the events of each node.
 //
 // Failure messages and comments name an invariant by a letter and a number, such as S4. Those with
-// an S or an E are listed in docs/guarantees.md, and the others are described where they are
+// an S or an E are listed in cmd/kvprove/guarantees.md, and the others are described where they are
 // checked.
 //
 // The order of the random draws is part of what a seed means. An added or moved draw changes the

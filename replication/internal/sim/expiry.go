@@ -14,11 +14,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file checks the invariant S14 of docs/guarantees.md: values expire on time and never return,
-// even if a minority of the clocks is wrong. The members that keep time are those that hold data
-// and have not been declared dead. Their clocks are the reference with which a node compares its
-// own; see env.Env.Clocks. Purging an expired value removes its bytes, and leaves a sibling that is
-// marked as Emptied.
+// This file checks the invariant S14 of cmd/kvprove/guarantees.md: values expire on time and never
+// return, even if a minority of the clocks is wrong. The members that keep time are those that hold
+// data and have not been declared dead. Their clocks are the reference with which a node compares
+// its own; see env.Env.Clocks. Purging an expired value removes its bytes, and leaves a sibling
+// that is marked as Emptied.
 
 // Simulated values have a TTL of up to simTTL. Those of the first client have simLongTTL, which is
 // longer than the replicas take to converge after the faults end.

@@ -18,7 +18,7 @@ import (
 // follow. The topology is stored in a Paxos register (package register), whose acceptors are called
 // voters. Env.Known is the latest value of that register that a node knows. A spare is a node that
 // is not a member, but may join. Labels such as E1 in the messages name a guarantee of
-// docs/guarantees.md.
+// cmd/kvprove/guarantees.md.
 
 // ChangeMembers proposes change at n and runs the simulation until it is committed or rejected.
 func (s *Cluster) ChangeMembers(n *Node, change ring.Change) error {

@@ -13,7 +13,6 @@ import (
 )
 
 func TestGuaranteesNameRealTests(t *testing.T) {
-	checkTestLinks(t, "docs/guarantees.md")
 	checkTestLinks(t, "cmd/kvprove/guarantees.md")
 }
 
