@@ -1,5 +1,5 @@
-// Package abandon recognizes requests whose clients have given up while this process was paused or
-// overloaded.
+// Package abandon recognizes requests whose clients have given up while this process was paused, or
+// while they waited behind other commands.
 //
 // HTTP, Redis and memcached requests carry no deadline. A client that times out closes its
 // connection, retries at another node, and goes on to write newer values. Its first attempt waits
@@ -13,15 +13,16 @@
 // after the pause, and only then the FIN. Their arrival does not prove that the client is waiting.
 // The first write therefore reads ahead until the backlog ends, or has become too long to be one.
 //
-// In a burst, a node postpones the rest of a pipeline, which can then outlast the timeout of its
-// client. The connection is abandoned if it was closed at least minClientTimeout after its last
-// data; see Conn.NoteDelay. An earlier close proves nothing, because scripts send, sleep and close.
+// A long pipeline, or any pipeline in a burst, can outlast the timeout of its client on a running
+// node too. That node has replies to send, so it can test the client instead: wait.go says when,
+// and probe.go how.
 //
 // A client that expects no reply cannot time out, so its writes are neither delayed nor refused.
 package abandon
 
 import (
 	"log/slog"
+	"math"
 	"sync/atomic"
 	"time"
 
@@ -38,9 +39,6 @@ const (
 	heartbeatInterval = 50 * time.Millisecond
 	// minPause is the shortest time without a heartbeat that counts as a pause.
 	minPause = 250 * time.Millisecond
-	// minClientTimeout lies between the usual sleep of a script, one second, and the shortest
-	// default timeout of the common Redis libraries, two seconds.
-	minClientTimeout = 1500 * time.Millisecond
 )
 
 // Detector notices the pauses of this process. A timer records a heartbeat every heartbeatInterval,
@@ -54,6 +52,14 @@ type Detector struct {
 	paused             atomic.Int64  // the last heartbeat before resumed
 	abandoned          atomic.Uint64 // connections whose writes have been refused
 	isStopped          atomic.Bool
+}
+
+// NewCounter returns a Detector that notices no pause, and only counts and logs the clients that
+// have gone.
+func NewCounter(log *slog.Logger) *Detector {
+	d := &Detector{started: time.Now(), log: log}
+	d.heartbeat.Store(math.MaxInt64)
+	return d
 }
 
 // StartDetector returns a Detector that runs until Stop.

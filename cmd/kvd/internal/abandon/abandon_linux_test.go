@@ -89,8 +89,10 @@ func TestOnlyConnectionsFromBeforeAPauseAreAbandoned(t *testing.T) {
 					d.beat()
 					d.heartbeat.Store(int64(time.Hour))
 					time.Sleep(tick)
-				case "noreply", "reply":
-					c.SetExpectsReply(event == "reply")
+				case "noreply":
+					c.ExpectReplies(NoReplies)
+				case "reply":
+					c.ExpectReplies(AllReplies)
 				case "check":
 					c.IsAbandoned()
 				}

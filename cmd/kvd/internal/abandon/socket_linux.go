@@ -13,9 +13,9 @@ func inspect(conn net.Conn) (s socketState) {
 	query := func(fd uintptr) {
 		if info, err := unix.GetsockoptTCPInfo(int(fd), unix.SOL_TCP, unix.TCP_INFO); err == nil {
 			s.isClosed = info.State != unix.BPF_TCP_ESTABLISHED
+			s.isReset = info.State == unix.BPF_TCP_CLOSE
+			s.isBlocked = info.Notsent_bytes > 0
 			s.silence = time.Duration(info.Last_data_recv) * time.Millisecond
-			idle := min(s.silence, time.Duration(info.Last_data_sent)*time.Millisecond)
-			s.quiet = idle - time.Duration(info.Last_ack_recv)*time.Millisecond
 			s.roundTrip = time.Duration(min(info.Min_rtt, info.Rtt)) * time.Microsecond
 			s.received = info.Bytes_received
 			unread, _ := unix.IoctlGetUint32(int(fd), unix.SIOCINQ)

@@ -27,12 +27,13 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *s
 	redis.LimitScripts(n.requests)
 	n.executeCommands(log)
 
-	// A write that has waited during a pause can replace a newer one only if other nodes accept
-	// writes meanwhile, so a standalone node needs no detector.
+	// The front ends drop the writes of clients that have given up; see package abandon. A write
+	// that has waited during a pause can replace a newer one only if other nodes accept writes
+	// meanwhile, so a standalone node need not notice its pauses.
 	if n.cluster != nil {
-		// The detector notices when this process was paused, so that the front ends can drop the
-		// writes of clients that gave up meanwhile; see package abandon.
 		n.pauses = abandon.StartDetector(log)
+	} else {
+		n.pauses = abandon.NewCounter(log)
 	}
 	if err := s.openHTTP(ctx, n, log); err != nil {
 		n.pauses.Stop()

@@ -52,5 +52,5 @@ func (e emitter) resources(s *status.Node) {
 	e.counter("kvd_tcp_evictions_total", "Idle connections that were closed to admit others.",
 		r.Connections.Evicted)
 	e.counter("kvd_tcp_abandoned_total", "Connections whose writes were dropped, because the "+
-		"client closed them while the node was paused or overloaded.", r.Abandoned)
+		"client closed them while those were waiting.", r.Abandoned)
 }

@@ -98,7 +98,7 @@ func (t *eachKey) progressed() {
 // widen runs one step: it calls send with the number of requests that the window allows, from 1 to
 // wanted. partEach is the cost of one request; see frontend.Window.Widen.
 func (t *eachKey) widen(wanted, partEach int, send func(n int)) {
-	if t.window.Widen(t.parent, wanted, partEach, send) < wanted {
+	if t.window.Widen(wanted, partEach, send) < wanted {
 		t.isNarrowed = true
 	}
 }

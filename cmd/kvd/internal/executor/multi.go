@@ -109,7 +109,7 @@ func (m *multi) runConcurrently(steps []step) {
 	drain := func() {
 		busy := slices.DeleteFunc(slices.Clone(queues), func(l []step) bool { return len(l) == 0 })
 		for len(busy) > 0 {
-			done := window.Widen(m.ctx, len(busy), window.Command,
+			done := window.Widen(len(busy), window.Command,
 				func(n int) { m.runQueues(busy[:n]) })
 			busy = busy[done:]
 		}

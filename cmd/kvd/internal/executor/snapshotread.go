@@ -95,7 +95,6 @@ func (x *Executor) awaitTurn(ctx context.Context, turns *semaphore.Weighted, n i
 	if turns.TryAcquire(n) {
 		return nil
 	}
-	x.window.NoteDelay(ctx)
 	return turns.Acquire(ctx, n)
 }
 

@@ -60,7 +60,6 @@ func (x *Executor) awaitSpanningTurn(ctx context.Context, keys int) (end func(),
 
 	hasPeers := func() bool { return len(x.cluster.Members()) > 1 }
 	if w := t.join(keys, hasPeers); w != nil {
-		x.window.NoteDelay(ctx)
 		if err := t.await(ctx, w); err != nil {
 			return nil, err
 		}

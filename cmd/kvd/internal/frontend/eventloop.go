@@ -21,8 +21,9 @@ type started struct {
 // Dispatch is the part of tcp.Shared.TryServe that follows the parsing of all input. It calls
 // tryNative if the store has native transactions, and otherwise starts the first plain commands.
 func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
-	// Only Serve handles read errors, and admits the first commands of a connection; see admit.
-	if p.ReadErr != nil || len(p.Requests) == 0 || !p.IsInUse() {
+	// Only Serve handles read errors, admits the first commands of a connection (see admit), and
+	// tests the client of postponed ones.
+	if p.ReadErr != nil || len(p.Requests) == 0 || !p.IsInUse() || p.Client.IsPostponed() {
 		return tcp.Dedicated
 	}
 
@@ -39,7 +40,11 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 		return tcp.Dedicated // Serve repeats the check, and replies with the refusal
 	}
 	if isNative {
-		return tryNative()
+		next := tryNative()
+		if next == tcp.Grouped {
+			p.Client.BeginWait()
+		}
+		return next
 	}
 
 	b := p.protocol.BeginBatch(p.Requests)
@@ -50,6 +55,7 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 	}
 
 	p.started = started{batch: b, group: group}
+	p.Client.BeginWait()
 	group.Start(p.Conn) // from here on, another goroutine may own the session
 	return tcp.Started
 }
@@ -66,6 +72,13 @@ func (p *Pipeline[R]) Flush() bool {
 			return false // Serve sends all replies together
 		}
 		p.reset()
+	}
+
+	if p.Client.IsPostponed() {
+		return false // further commands may have waited in the socket
+	}
+	if len(p.Requests) == 0 {
+		p.Client.EndWait()
 	}
 	return p.sendReplies() == nil && len(p.Requests) == 0
 }

@@ -129,6 +129,7 @@ type Pipeline[R any] struct {
 	caller     *Caller
 	out        *[]byte // the protocol's buffer of replies that have not been sent
 	hasStalled bool    // see ErrStalled
+	hasOffered bool    // see postponed.go
 	width      int     // for the next step of the executor
 	started    started // the batch that an event loop has started, if any; see eventloop.go
 	admission  access.Admission
@@ -150,6 +151,7 @@ func (p *Pipeline[R]) Serve() (isIdle bool) {
 			p.IsClosing = true
 			p.protocol.ReportReadError(err)
 		}
+		p.Client.NoteExecuted()
 		if p.sendReplies() != nil || p.IsClosing {
 			return false
 		}
@@ -159,6 +161,9 @@ func (p *Pipeline[R]) Serve() (isIdle bool) {
 
 // executeAll executes Requests in order, until they are done or the session has to close.
 func (p *Pipeline[R]) executeAll() {
+	if len(p.Requests) > 0 {
+		p.Client.BeginWait()
+	}
 	if p.started.batch != nil {
 		p.finishStarted()
 	}
@@ -174,6 +179,9 @@ func (p *Pipeline[R]) executeAll() {
 			n++
 		}
 		if n == 0 {
+			if p.beforeStep() != nil {
+				break
+			}
 			p.beginWrites()
 			p.protocol.ExecuteOne(&reqs[0])
 			p.settle()
@@ -211,6 +219,7 @@ func (p *Pipeline[R]) reset() {
 
 // Shrink is the part of tcp.Session.Shrink that all protocols share.
 func (p *Pipeline[R]) Shrink() {
+	p.withdrawReplies()
 	p.Requests = tcp.KeepSmall(p.Requests)
 	*p.out = tcp.KeepSmall(*p.out)
 }
@@ -231,6 +240,10 @@ func (p *Pipeline[R]) admit() bool {
 func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 	var checked access.Scope
 	for authorized := 0; len(reqs) > 0; {
+		if err := p.beforeStep(); err != nil {
+			return err
+		}
+
 		var refusal, err error
 		p.beginWrites()
 		if scope := p.caller.Scope(); authorized == 0 || !scope.Confirms(checked) {
@@ -302,10 +315,14 @@ func (p *Pipeline[R]) settle() {
 	p.Memory.Set(0)
 }
 
-// sendReplies sends the buffered replies.
+// sendReplies sends the buffered replies. If commands are postponed, it keeps the last bytes.
 func (p *Pipeline[R]) sendReplies() (err error) {
 	p.endWrites()
+	p.withdrawReplies()
 	p.AllowQueue(p.caller.IsAuthenticated())
+	if p.Client.IsPostponed() && !p.IsClosing && !p.IsOnLoop() {
+		return p.sendAllButProbes()
+	}
 	*p.out, err = p.Send(*p.out)
 	return err
 }

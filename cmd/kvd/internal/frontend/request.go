@@ -43,9 +43,9 @@ var startArgsPool = sync.Pool{New: func() any { return new(startArgs) }}
 func (c *clusterStore) Start(requests []*Request) {
 	a := startArgsPool.Get().(*startArgs)
 	for _, r := range requests {
-		// After a pause of this process, the client of a write may have timed out and disconnected,
-		// and the write must then be refused; see package abandon.
-		// Only Put can wait to find out. A large read must wait for its turn.
+		// The client of a write may have timed out and disconnected, and the write must then be
+		// refused; see package abandon. Only Put can wait to find out. A large read must wait for
+		// its turn.
 		if r.Writer.IsSuspect() || r.IsLarge {
 			r.Done(localtxn.Held{}, client.ErrOverloaded)
 			continue

@@ -2,11 +2,9 @@ package frontend
 
 import (
 	"cmp"
-	"context"
 	"sync/atomic"
 	"time"
 
-	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/budget"
 	"kvd/replication/cluster"
 )
@@ -39,8 +37,6 @@ type Window struct {
 	cluster  *cluster.Cluster // may be nil
 	created  time.Time
 	burstEnd atomic.Int64 // burstGap after used last fell below burstPart, as a time since created
-
-	delays atomic.Uint64 // see NoteDelay
 }
 
 const (
@@ -141,11 +137,8 @@ func (w *Window) adapt(part int, took time.Duration) {
 // Widen runs one step of a command with many keys. The command already counts as one request, and
 // Widen takes partEach from the window for each additional one. It calls send with the number of
 // requests that the step may send at once, from 1 to wanted, and returns that number.
-func (w *Window) Widen(ctx context.Context, wanted, partEach int, send func(n int)) int {
+func (w *Window) Widen(wanted, partEach int, send func(n int)) int {
 	extra := min(wanted-1, w.Allowance()/partEach)
-	if 1+extra < wanted {
-		w.NoteDelay(ctx)
-	}
 	began := time.Now()
 	w.Take(extra * partEach)
 	defer w.Take(-extra * partEach)
@@ -153,13 +146,3 @@ func (w *Window) Widen(ctx context.Context, wanted, partEach int, send func(n in
 	w.adapt((1+extra)*partEach, time.Since(began))
 	return 1 + extra
 }
-
-// NoteDelay records that the window has postponed commands of the connection of ctx. Their client
-// may time out meanwhile, and its writes must then be dropped; see package abandon.
-func (w *Window) NoteDelay(ctx context.Context) {
-	w.delays.Add(1)
-	abandon.ConnOf(ctx).NoteDelay()
-}
-
-// Delays counts the calls of NoteDelay. It rises only during a burst.
-func (w *Window) Delays() uint64 { return w.delays.Load() }

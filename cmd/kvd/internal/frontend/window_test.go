@@ -17,7 +17,7 @@ func TestBusyConnectionsGetEqualSharesOfTheWindow(t *testing.T) {
 			for _, i := range random.Perm(len(widths)) {
 				previous := widths[i]
 				w.Release(previous*w.Plain, 0)
-				widths[i] = w.Widen(t.Context(), MaxTogether, w.Plain, func(int) {})
+				widths[i] = w.Widen(MaxTogether, w.Plain, func(int) {})
 				w.Take(widths[i] * w.Plain)
 				total += widths[i] - previous
 			}

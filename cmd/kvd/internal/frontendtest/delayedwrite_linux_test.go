@@ -1,7 +1,6 @@
 package frontendtest
 
 import (
-	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -14,18 +13,18 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication/client"
+	"kvd/replication/localtxn"
 )
 
-// heldStore holds the writes of the keys that begin with "slow".
+// heldStore holds the response to a write of the key "slow", and the write of "queued" itself.
 type heldStore struct {
 	frontend.Store
 	held    chan struct{} // receives a value for each such write
 	release chan struct{}
 }
 
-func (s heldStore) hold(key []byte) {
-	if strings.HasPrefix(string(key), "atomic/slow") {
+func (s heldStore) hold(key []byte, name string) {
+	if string(key) == "atomic/"+name {
 		s.held <- struct{}{}
 		<-s.release
 	}
@@ -33,16 +32,19 @@ func (s heldStore) hold(key []byte) {
 
 func (s heldStore) Start(requests []*frontend.Request) {
 	for _, r := range requests {
+		done := r.Done
+		r.Done = func(h localtxn.Held, err error) {
+			r.Done = done
+			go func() {
+				s.hold(r.Op.Key, "slow")
+				done(h, err)
+			}()
+		}
 		go func() {
-			s.hold(r.Op.Key)
+			s.hold(r.Op.Key, "queued")
 			s.Store.Start([]*frontend.Request{r})
 		}()
 	}
-}
-
-func (s heldStore) Put(ctx context.Context, key, value []byte, o client.WriteOptions) (client.Written, error) {
-	s.hold(key)
-	return s.Store.Put(ctx, key, value, o)
 }
 
 // The kernel tells how a connection was closed, so these tests need TCP and the real clock.
@@ -110,62 +112,150 @@ func overEachTransport(t *testing.T, name string, test func(t *testing.T, over t
 	}
 }
 
+// pad sends more than the receive window holds, so that a close stays in the client's kernel.
+func pad(c net.Conn) {
+	_ = socketOf(c).SetWriteDeadline(time.Now().Add(200 * time.Millisecond))
+	for err := error(nil); err == nil; {
+		_, err = io.WriteString(c, "SET more "+strings.Repeat("x", 1000)+"\r\n")
+	}
+}
+
+// closeWithPadding ends like a TLS library whose alerts are as long as a command.
+func closeWithPadding(c net.Conn) error {
+	_, err := socketOf(c).Write(append([]byte{23, 3, 3, 0, 200}, make([]byte, 200)...))
+	return errors.Join(err, socketOf(c).Close())
+}
+
+// timeout is longer than a script takes to send and close, also on a busy machine.
+const timeout = time.Second
+
+// giveUp closes the connection of a client whose write is held, and checks that the rest of its
+// commands do not replace a newer value of key.
+func giveUp(t *testing.T, store heldStore, s heldServer, impatient net.Conn, end func(net.Conn) error) {
+	t.Helper()
+	time.Sleep(timeout)
+	_ = end(impatient)
+	other := s.dial(t)
+	exchange{"SET key new\r\n", "+OK\r\n"}.run(other)
+	close(store.release)
+	await(t, "the end of the session", func() bool { return connectedClients(other) == 1 })
+	exchange{"GET key\r\n", "$3\r\nnew\r\n"}.run(other)
+}
+
 func TestDelayedWriteOfAClientThatHasGivenUpUndoesNothing(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	const pipeline = "SET slow v\r\nSET key old\r\n"
+	const old = "SET key old\r\n"
 	for name, c := range map[string]struct {
-		request string
-		resets  bool
+		with, later string // what is sent with the slow write, and while it runs
+		isLong      bool
+		close       func(net.Conn) error
 	}{
-		"pipeline": {pipeline, false},
-		"reset":    {pipeline, true},
-		"MSET":     {"SET slow v\r\nMSET " + manyPairs(18) + "key old\r\n", false},
+		"pipeline":           {with: old, close: net.Conn.Close},
+		"reset":              {with: old, close: reset},
+		"MSET":               {with: "MSET " + manyPairs(18) + "key old\r\n", close: net.Conn.Close},
+		"MULTI":              {with: "MULTI\r\n" + old + "EXEC\r\n", close: net.Conn.Close},
+		"QUIT":               {with: old + "QUIT\r\n", close: net.Conn.Close},
+		"padded alert":       {with: old, close: closeWithPadding},
+		"beyond the window":  {with: old, isLong: true, close: net.Conn.Close},
+		"unread in a socket": {later: old, close: net.Conn.Close},
 	} {
 		overEachTransport(t, name, func(t *testing.T, over transport) {
 			store, s := startHeldStore(t, over)
 			impatient := s.dial(t)
-			impatient.Send(c.request)
+			exchange{"PING\r\n", "+PONG\r\n"}.run(impatient) // an event loop serves the next commands
+			impatient.Send("SET slow v\r\n" + c.with)
 			<-store.held
-			time.Sleep(3 * time.Second)
-			if c.resets {
-				_ = reset(impatient.Conn)
-			} else {
-				_ = closeWrite(impatient.Conn)
+			impatient.Send(c.later)
+			if c.isLong {
+				pad(impatient.Conn)
 			}
-			other := s.dial(t)
-			exchange{"SET key new\r\n", "+OK\r\n"}.run(other)
-			close(store.release)
-			if c.resets {
-				await(t, "the end of the session", func() bool { return connectedClients(other) == 1 })
-			} else {
-				replies, err := io.ReadAll(impatient.In)
-				if err != nil || !strings.Contains(string(replies), "closed its") {
-					t.Errorf("got %q, %v; want a refusal", replies, err)
-				}
-			}
-			exchange{"GET key\r\n", "$3\r\nnew\r\n"}.run(other)
+			giveUp(t, store, s, impatient.Conn, c.close)
 		})
 	}
 }
 
-// The first step of this pipeline fits into the window. The burst begins while it runs.
-func TestPipelineThatABurstHasSlowedDownUndoesNothing(t *testing.T) {
+// The first write of a pipeline has no earlier reply with which to test its client.
+func TestFirstWriteThatHasWaitedIsRefusedAfterAClose(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	store, s := startHeldStore(t, transports["TCP"])
+	impatient := s.dial(t)
+	impatient.Send("SET queued old\r\n")
+	<-store.held
+	time.Sleep(timeout)
+	_ = closeWrite(impatient.Conn)
+	close(store.release)
+	if reply, err := io.ReadAll(impatient.In); err != nil || !strings.Contains(string(reply), "closed its") {
+		t.Errorf("got %q, %v; want a refusal", reply, err)
+	}
+	exchange{"GET queued\r\n", "$-1\r\n"}.run(s.dial(t))
+}
+
+// The window is free, and the pipeline is only long.
+func TestLongPipelineUndoesNothingWithoutABurst(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
 	store, s := startHeldStore(t, transports["TCP"])
 	s.window.Take(-s.taken)
-	impatient, other := s.dial(t), s.dial(t)
-	impatient.Send("SET slow v\r\n" + strings.Join(series(100, "SET k# v\r\n"), "") + "SET key old\r\n")
+	impatient := s.dial(t)
+	impatient.Send("SET slow v\r\n" + strings.Join(series(300, "SET k# v\r\n"), "") + "SET key old\r\n")
 	<-store.held
-	s.window.NoteDelay(t.Context())
-	time.Sleep(3 * time.Second)
-	_ = closeWrite(impatient.Conn)
+	giveUp(t, store, s, impatient.Conn, net.Conn.Close)
+}
 
-	exchange{"SET key new\r\n", "+OK\r\n"}.run(other)
+// The node keeps the end of a reply for its test only while it has further commands to execute.
+func TestPostponedClientGetsItsWholeReplyBeforeItSendsMore(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	for name, c := range map[string]struct{ later, rest string }{
+		"nothing":           {"", "PING\r\n"},
+		"part of a command": {"PI", "NG\r\n"},
+		"an empty line":     {"\r\n", "PING\r\n"},
+	} {
+		overEachTransport(t, name, func(t *testing.T, over transport) {
+			store, s := startHeldStore(t, over)
+			waiting := s.dial(t)
+			waiting.Send("SET slow v\r\nSET a 1\r\n")
+			<-store.held
+			waiting.Send(c.later)
+			time.Sleep(timeout)
+			close(store.release)
+			exchange{reply: "+OK\r\n+OK\r\n"}.expect(waiting)
+			exchange{c.rest, "+PONG\r\n"}.run(waiting)
+		})
+	}
+}
+
+func TestScriptThatHalfClosesLateLosesNoWrite(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	overEachTransport(t, "reads on", func(t *testing.T, over transport) {
+		store, s := startHeldStore(t, over)
+		script := s.dial(t)
+		script.Send("SET slow v\r\n" + strings.Join(series(600, "SET k# v\r\n"), ""))
+		<-store.held
+		time.Sleep(timeout)
+		_ = closeWrite(script.Conn)
+		close(store.release)
+		if got, err := io.ReadAll(script.In); err != nil || string(got) != strings.Repeat("+OK\r\n", 601) {
+			t.Errorf("got %.200q, %v", got, err)
+		}
+	})
+}
+
+// The last command has a reply, but the writes before it leave the node nothing to test with.
+func TestNoreplyWritesOfAHalfClosedScriptRun(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	store, s := startHeldStore(t, transport{protocol: viaMemcached})
+	script := s.dial(t)
+	script.Send("set slow 0 0 1 noreply\r\nv\r\nset a 0 0 1 noreply\r\n1\r\nget a\r\n")
+	<-store.held
+	time.Sleep(timeout)
+	_ = closeWrite(script.Conn)
 	close(store.release)
-	_, _ = io.ReadAll(impatient.In) // until the session has ended
-	exchange{"GET key\r\n", "$3\r\nnew\r\n"}.run(other)
+	exchange{reply: "VALUE a 0 1\r\n1\r\nEND\r\n"}.expect(script)
 }
 
 func connectedClients(c *storetest.Terminal) (n int) {
@@ -176,6 +266,17 @@ func connectedClients(c *storetest.Terminal) (n int) {
 			return n
 		}
 		_, _ = fmt.Sscanf(line, "connected_clients:%d", &n)
+	}
+}
+
+func openConnections(c *storetest.Terminal) (n int) {
+	c.Send("stats\r\n")
+	for {
+		line, err := c.In.ReadString('\n')
+		if err != nil || line == "END\r\n" {
+			return n
+		}
+		_, _ = fmt.Sscanf(line, "STAT curr_connections %d", &n)
 	}
 }
 
@@ -205,11 +306,6 @@ func TestBurstOfScriptsLosesNoWrite(t *testing.T) {
 	})
 }
 
-func pingAndClose(c net.Conn) error {
-	_, err := io.WriteString(c, "PING\r\n")
-	return errors.Join(err, c.Close())
-}
-
 func TestTimeoutOfAMemcachedClientIsRecognized(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
@@ -220,48 +316,44 @@ func TestTimeoutOfAMemcachedClientIsRecognized(t *testing.T) {
 			impatient := s.dial(t)
 			impatient.Send("set slow 0 0 1\r\nv\r\nset key 0 0 3\r\nold\r\n")
 			<-store.held
-			time.Sleep(3 * time.Second)
-			_ = closeWrite(impatient.Conn)
+			time.Sleep(timeout)
+			_ = impatient.Conn.Close()
 
 			other := s.dial(t)
 			exchange{"set key 0 0 3\r\nnew\r\n", "STORED\r\n"}.run(other)
 			close(store.release)
-			_, _ = io.ReadAll(impatient.In) // until the session has ended
+			await(t, "the end of the session", func() bool { return openConnections(other) == 1 })
 			exchange{"get key\r\n", "VALUE key 0 3\r\nnew\r\n"}.run(other)
 		})
 	}
 }
 
-// The idiom "(cat commands; sleep 1) | nc" closes the connection without having timed out. The node
-// looks at it again only when a timeout would have been possible.
-func TestScriptThatSleepsAndClosesLosesNoDelayedWrite(t *testing.T) {
+// A script such as "printf ... > /dev/tcp/..." never waits for a reply, so it has not timed out.
+func TestScriptThatSendsAndClosesLosesNoDelayedWrite(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
-		sleep time.Duration
 		close func(net.Conn) error
 		last  string
 	}{
-		"sends more, and closes":  {3 * time.Second, pingAndClose, "PING\r\n"},
-		"closes at once":          {0, net.Conn.Close, ""},
-		"closes later":            {time.Second, net.Conn.Close, ""},
-		"half-closes later":       {time.Second, closeWrite, ""},
-		"resets later":            {time.Second, reset, ""},
-		"quits, and closes later": {3 * time.Second, net.Conn.Close, "QUIT\r\n"},
+		"closes":      {net.Conn.Close, ""},
+		"half-closes": {closeWrite, ""},
+		"resets":      {reset, ""},
+		"quits":       {net.Conn.Close, "QUIT\r\n"},
 	} {
 		overEachTransport(t, name, func(t *testing.T, over transport) {
 			store, s := startHeldStore(t, over)
 			script, other := s.dial(t), s.dial(t)
-			script.Send("SET slow v\r\nSET a 1\r\nSET b 1\r\nMSET c 1 last 1\r\n" + c.last)
+			exchange{"PING\r\n", "+PONG\r\n"}.run(script)
 			sent := time.Now()
-			time.Sleep(c.sleep)
+			script.Send("SET slow v\r\nSET a 1\r\nSET b 1\r\nMSET c 1 last 1\r\n" + c.last)
 			_ = c.close(script.Conn)
-			if c.last == "" && time.Since(sent) > 1400*time.Millisecond {
+			if time.Since(sent) > 200*time.Millisecond {
 				close(store.release)
 				t.Skip("the machine has delayed the script until it looks like a timeout")
 			}
 			<-store.held
-			time.Sleep(2 * time.Second)
+			time.Sleep(timeout)
 			close(store.release)
 			await(t, "the writes", func() bool {
 				other.Send("EXISTS a b c last\r\n")

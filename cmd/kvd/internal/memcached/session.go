@@ -3,6 +3,7 @@ package memcached
 import (
 	"errors"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/cmd/kvd/internal/frontend/tcp"
@@ -135,7 +136,7 @@ func (s *session) take() error {
 // such a client can time out, so only its writes may be refused after it has closed the connection;
 // see package abandon.
 func (s *session) noteExpectedReplies() {
-	expects := false
+	expects, hasNoreply := false, false
 	for i := range s.Requests {
 		q := &s.Requests[i]
 		s.usesNoop = s.usesNoop || q.server == noopCommand
@@ -143,11 +144,17 @@ func (s *session) noteExpectedReplies() {
 		isUnawaited := q.isQuiet && q.verb != verbGet && !s.usesNoop
 		isAwaited := !q.isNoreply && !isUnawaited && q.server != quitCommand
 		expects = expects || isAwaited
-		if q.server == quitCommand {
-			s.NoteQuit()
-		}
+		hasNoreply = hasNoreply || q.isNoreply
 	}
-	s.SetExpectsReply(expects)
+
+	switch {
+	case !expects:
+		s.Client.ExpectReplies(abandon.NoReplies)
+	case hasNoreply:
+		s.Client.ExpectReplies(abandon.SomeReplies)
+	default:
+		s.Client.ExpectReplies(abandon.AllReplies)
+	}
 }
 
 // divertLogin is for a client that already has access. In the text protocol, a login has the form

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/cmd/kvd/internal/frontend/tcp"
@@ -104,7 +105,7 @@ func dialAs(t *testing.T, d *Server, name string) *terminal {
 
 // connOf returns a connection for a session that the test drives itself.
 func connOf(t testing.TB, d *Server) *tcp.Conn {
-	return &tcp.Conn{Conn: dial(t, d).Conn, FreeBytes: 64 << 10, Context: t.Context()}
+	return &tcp.Conn{Conn: dial(t, d).Conn, FreeBytes: 64 << 10, Context: t.Context(), Client: new(abandon.Conn)}
 }
 
 func isDenial(reply string) bool {

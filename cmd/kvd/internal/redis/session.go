@@ -88,13 +88,8 @@ func (s *session) take() error {
 		r.command, err = find(args)
 		if err == nil {
 			r.qualify(s.database()) // replaces the keys with their stored names
-		}
-
-		switch {
-		case err != nil:
+		} else {
 			r.command = refused(err)
-		case r.name == "quit":
-			s.NoteQuit()
 		}
 
 		s.Requests = append(s.Requests, r)

@@ -62,7 +62,7 @@ type Options struct {
 	Token  string      // shared secret required from clients while users are disabled, unless empty
 	TLS    *tls.Config // nil for plain HTTP; may require client certificates
 	Logger *slog.Logger
-	Pauses *abandon.Detector // detects requests abandoned in a process pause; nil if standalone
+	Pauses *abandon.Detector // detects requests abandoned in a process pause; may be nil
 
 	// The node shares these among all its ports. Nil means no limit.
 	Memory      *budget.Memory

@@ -21,7 +21,7 @@ import (
 // The connection has these layers, from the bottom up:
 //
 //   - The socket.
-//   - watched, which detects a client that has given up (package abandon), and can read ahead.
+//   - Client, which detects a client that has given up (package abandon), and can read ahead.
 //   - outbox, which queues the replies that the client is not reading yet; see outbox.go.
 //   - TLS, if the connection is encrypted.
 //
@@ -40,6 +40,8 @@ type Conn struct {
 	Memory *memory.Reservation
 	// Context is for requests to the store, which adds its responses to Memory.
 	Context context.Context
+	// Client wraps the socket beneath the outbox, and tells whether the client has given up.
+	Client *abandon.Conn
 	// IsHolding is set while the session keeps reserved memory between commands. The connection
 	// then stays on its goroutine, where it can be evicted.
 	IsHolding bool
@@ -48,7 +50,6 @@ type Conn struct {
 	isInUse       bool // see Use
 	server        *Server
 	session       Session
-	watched       *abandon.Conn // wraps the socket beneath the outbox
 	outbox        *outbox       // wraps the connection beneath TLS
 	stream        net.Conn      // the outbox, or TLS on top of it
 	loop          *loop         // watches the idle connection; nil if it has its own goroutine
@@ -70,12 +71,8 @@ const (
 // Arrived records that a complete command has been received.
 func (c *Conn) Arrived() { c.hasNewCommand = true }
 
-// SetExpectsReply records whether the client waits for the commands that have arrived. If it does
-// not, closing the connection does not withdraw them; see package abandon.
-func (c *Conn) SetExpectsReply(expects bool) { c.watched.SetExpectsReply(expects) }
-
-// NoteQuit records that the commands that have arrived end with QUIT; see package abandon.
-func (c *Conn) NoteQuit() { c.watched.NoteQuit() }
+// Offer lets Client send the first of the unsent replies as probes; see abandon.Conn.Offer.
+func (c *Conn) Offer(replies []byte) { c.Client.Offer(c.stream, replies) }
 
 // Use marks the connection as in use, because an authenticated client has sent a command. The
 // connection is then no longer closed to admit another. Use returns false if it has been closed
@@ -89,6 +86,9 @@ func (c *Conn) Use() bool {
 
 // IsInUse reports whether Use has succeeded.
 func (c *Conn) IsInUse() bool { return c.isInUse }
+
+// IsOnLoop reports whether an event loop is running the session, which must then not block.
+func (c *Conn) IsOnLoop() bool { return c.isNonBlocking }
 
 // Resume returns a connection to its event loop once the requests that its session has started have
 // ended; see Started in session.go. It does not block, and may be called from any goroutine, even
@@ -121,10 +121,10 @@ func (c input) Read(p []byte) (int, error) {
 // quarters are used; see package budget. readAhead uses the quarter in between. Using that memory
 // for replies instead would leave none for the commands that produce them.
 func (c *Conn) readAhead() bool {
-	return c.watched.ReadAhead(func(n int64) bool {
+	return c.Client.ReadAhead(func(n int64) bool {
 		m := c.server.o.Memory.Metrics() // a failed TryReserve could evict this client
 		quarter := m.LimitBytes / 4
-		return c.watched.Buffered()+n <= quarter && m.UsedBytes+n <= 3*quarter && m.Waiting == 0 &&
+		return c.Client.Buffered()+n <= quarter && m.UsedBytes+n <= 3*quarter && m.Waiting == 0 &&
 			c.Account.TryReserve(n)
 	})
 }
@@ -158,9 +158,20 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 		_ = c.SetReadDeadline(time.Time{})
 	}
 
+	// Probes are kept only while further commands are at hand. Otherwise the client may be waiting
+	// for those bytes before it sends more.
+	c.Client.AwaitInput()
+	isPostponed := c.Client.IsPostponed()
+	if !isPostponed {
+		if err := c.Client.SendOffered(); err != nil {
+			return err
+		}
+	}
+
 	switch {
 	case c.server.isClosing.Load():
 		return io.EOF
+	case isPostponed: // the input is there, and the session still needs its reply buffer
 	case c.loop != nil && !isPartial && isAuthenticated && c.mayReturnToLoop():
 		return ErrIdle
 	case !isPartial && isAuthenticated:
@@ -172,7 +183,7 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 // mayReturnToLoop reports whether the connection has nothing that needs its goroutine. Input that
 // was read ahead does, because the event loop sees only the socket.
 func (c *Conn) mayReturnToLoop() bool {
-	return !c.IsHolding && !c.outbox.isSending() && c.watched.Buffered() == 0
+	return !c.IsHolding && !c.outbox.isSending() && c.Client.Buffered() == 0
 }
 
 // AllowQueue sets whether Send may queue more than 4 KiB of replies. A client that has not
@@ -241,6 +252,8 @@ func (c *Conn) endReading() {
 func (c *Conn) release() {
 	defer c.slot.Release()
 	defer c.Account.Close()
+	c.Client.EndWait()
+
 	// Some clients read the last replies only after they have sent the rest of their pipeline, so
 	// keep consuming input while replies are queued. The queue is checked again after each
 	// maxStall, a short interval that outbox.go defines.
@@ -268,7 +281,7 @@ const (
 // connection, and the client then loses the replies that it has not read yet.
 func (c *Conn) linger() {
 	if c.server.isClosing.Load() {
-		if sinceReply, _ := idleTimes(c.watched.Conn); sinceReply >= quietTime {
+		if sinceReply, _ := idleTimes(c.Client.Conn); sinceReply >= quietTime {
 			return
 		}
 	}
@@ -281,7 +294,7 @@ func (c *Conn) linger() {
 		if !errors.Is(c.discardInput(maxStall), os.ErrDeadlineExceeded) {
 			return
 		}
-		sinceReply, sinceInput := idleTimes(c.watched.Conn)
+		sinceReply, sinceInput := idleTimes(c.Client.Conn)
 		if c.server.isClosing.Load() && min(sinceReply, sinceInput) >= quietTime {
 			return
 		}
@@ -301,5 +314,5 @@ func (c *Conn) closeWrite() bool {
 		_ = t.CloseWrite() // fails if the handshake has failed
 		c.outbox.wait()
 	}
-	return c.watched.CloseWrite() == nil
+	return c.Client.CloseWrite() == nil
 }
