@@ -8,7 +8,8 @@ import (
 )
 
 // ProbeBytes is how much of its replies a session keeps for probes. A direct client needs one. A
-// proxy needs one to get a reset from its client, one to notice that, and one to pass it on.
+// proxy needs one to get a reset from its client, one to notice that, and perhaps one more to pass
+// it on.
 const ProbeBytes = 4
 
 const (
@@ -18,10 +19,13 @@ const (
 	// proxyTime is added to the wait for each probe after a FIN. The kernel knows the round trip
 	// only as far as a proxy.
 	proxyTime = 25 * time.Millisecond
-	// The node waits for a probe on an open connection only after a step that has taken at least
-	// slowStep and slowStepTrips round trips, so that a healthy pipeline loses little time.
-	slowStep      = 50 * time.Millisecond
-	slowStepTrips = 20
+	// A healthy pipeline must lose little time. Without a new FIN, the node therefore waits for
+	// probes only after a step of at least slowStep and slowStepTrips round trips. It sends
+	// slowStepProbes, and allows a proxy only 1/proxyShare of that step for each.
+	slowStep       = 50 * time.Millisecond
+	slowStepTrips  = 40
+	slowStepProbes = 2
+	proxyShare     = 50
 )
 
 // prober tests whether the client of postponed commands has gone.
@@ -122,9 +126,12 @@ func (c *Conn) test() verdict {
 			}
 		}
 		p.isHalfClosed.Store(true)
-	case v == mayHideClose && p.offered-p.sent > 1: // the last byte is kept for a FIN
-		if !c.probe(0) {
-			return gone
+	case v == mayHideClose:
+		extra := min(c.sinceTest()/proxyShare, proxyTime)
+		for range min(slowStepProbes, p.offered-p.sent-1) { // the last byte is kept for a FIN
+			if !c.probe(extra) {
+				return gone
+			}
 		}
 	}
 	return present

@@ -54,20 +54,29 @@ func TestWriteThatHasWaitedTestsItsClient(t *testing.T) {
 	}
 }
 
-// A proxy passes on the FIN of its client, but accepts data until it has failed to deliver some.
+// A proxy accepts data until it has failed to deliver some. The FIN that it passes on may be behind
+// commands that the node has not read.
 func TestProxyDoesNotHideThatTheClientHasGone(t *testing.T) {
-	proxy, c := postponed(t, "+OK\r\n")
-	_ = proxy.CloseWrite()
-	_, _ = io.ReadAll(c)
-	c.Offer(writerFunc(func(p []byte) (int, error) {
-		if c.prober.sent == 3 {
-			_, _ = io.ReadFull(proxy, make([]byte, 2))
-			_ = proxy.Close()
+	for _, hidesFIN := range []bool{false, true} {
+		proxy, c := postponed(t, "+OK\r\n")
+		if hidesFIN {
+			_, _ = proxy.Write([]byte("SET"))
+			_, _ = c.Read(make([]byte, 1))
+		} else {
+			_ = proxy.CloseWrite()
+			_, _ = io.ReadAll(c)
 		}
-		return c.Write(p)
-	}), []byte("+OK\r\n"))
-	if !c.HasGone() {
-		t.Error("the client counts as present")
+
+		c.Offer(writerFunc(func(p []byte) (int, error) {
+			if c.prober.sent == 2 {
+				_, _ = proxy.Read(make([]byte, 1))
+				_ = proxy.Close()
+			}
+			return c.Write(p)
+		}), []byte("+OK\r\n"))
+		if !c.HasGone() {
+			t.Errorf("the client counts as present; the FIN is hidden: %v", hidesFIN)
+		}
 	}
 }
 
