@@ -22,7 +22,6 @@ package abandon
 
 import (
 	"log/slog"
-	"math"
 	"sync/atomic"
 	"time"
 
@@ -52,14 +51,13 @@ type Detector struct {
 	paused             atomic.Int64  // the last heartbeat before resumed
 	abandoned          atomic.Uint64 // connections whose writes have been refused
 	isStopped          atomic.Bool
+	ignoresPauses      bool // see NewCounter
 }
 
 // NewCounter returns a Detector that notices no pause, and only counts and logs the clients that
 // have gone.
 func NewCounter(log *slog.Logger) *Detector {
-	d := &Detector{started: time.Now(), log: log}
-	d.heartbeat.Store(math.MaxInt64)
-	return d
+	return &Detector{log: log, ignoresPauses: true}
 }
 
 // StartDetector returns a Detector that runs until Stop.
