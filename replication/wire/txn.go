@@ -34,6 +34,8 @@ type Txn struct {
 	Home []byte
 	// AnyCheck lets a CheckError name any check that was not met, and omit the reads.
 	AnyCheck bool
+	// TriesOnce makes the coordinator respond with ErrLocked in place of another try.
+	TriesOnce bool
 	// RecordsVersions means that the value of the last write, which is in the home, ends with a
 	// slot for each other write. The coordinator stores there, as a u64, the revisions that the
 	// other partitions have assigned.

@@ -38,7 +38,7 @@ const (
 	txnStep            = 1 << 4 // Txn.Step
 	txnHasTurn         = 1 << 5 // Txn.HasTurn
 	txnHoldTime        = 1 << 6 // Txn.HoldMillis
-	txnFlags           = 1<<7 - 1
+	txnTriesOnce       = 1 << 7 // Txn.TriesOnce
 
 	txnWriteAdds = 1 << 6 // in the flags of a write
 
@@ -57,7 +57,7 @@ func (t *Txn) appendTo(dst []byte) []byte {
 	dst = append(dst, flagIf(t.Hold, txnHold)|flagIf(t.Home != nil, txnHome)|
 		flagIf(t.AnyCheck, txnAnyCheck)|flagIf(t.RecordsVersions, txnRecordsVersions)|
 		flagIf(t.Step != nil, txnStep)|flagIf(t.HasTurn, txnHasTurn)|
-		flagIf(t.HoldMillis > 0, txnHoldTime))
+		flagIf(t.HoldMillis > 0, txnHoldTime)|flagIf(t.TriesOnce, txnTriesOnce))
 	if t.Home != nil {
 		dst = fields.AppendField(dst, t.Home)
 	}
@@ -135,11 +135,9 @@ func txnList[T any](d *Decoder) []T {
 
 func (d *Decoder) txn() *Txn {
 	flags := d.Byte()
-	if flags&^txnFlags != 0 {
-		d.Fail(unknownFlags)
-	}
 	t := &Txn{Hold: flags&txnHold != 0, AnyCheck: flags&txnAnyCheck != 0,
-		RecordsVersions: flags&txnRecordsVersions != 0, HasTurn: flags&txnHasTurn != 0}
+		RecordsVersions: flags&txnRecordsVersions != 0, HasTurn: flags&txnHasTurn != 0,
+		TriesOnce: flags&txnTriesOnce != 0}
 	if flags&txnHome != 0 {
 		if t.Home = d.Field(); len(t.Home) == 0 || len(t.Home) > MaxObjectKeyBytes {
 			d.Fail("invalid home")

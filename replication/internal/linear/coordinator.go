@@ -145,6 +145,11 @@ func (c *coordinator) Decide(t *cas.Txn) {
 func (c *coordinator) Retry(mayWait bool) {
 	e := c.mode.env
 	e.Counts.TxnRetries++
+	if c.op.Txn.TriesOnce {
+		c.respond(e, wire.AppendOpWriteError(nil, wire.ErrLocked))
+		return
+	}
+
 	c.endTry()
 	c.request = nil
 	c.tries++

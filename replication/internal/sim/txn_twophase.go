@@ -87,7 +87,8 @@ func (r *bankRequest) drawHome() {
 		r.txn.Home = fmt.Append(nil, "atomic/", rng.IntN(4))
 		r.client.sim.bank.noteHome(r.txn.Home)
 	}
-	r.txn.AnyCheck = rng.IntN(4) == 0
+	options := rng.IntN(4)
+	r.txn.AnyCheck, r.txn.TriesOnce = options == 0, options == 1
 }
 
 // flushNote deletes the note with a flush, which has to wait for the intents of its partition.
