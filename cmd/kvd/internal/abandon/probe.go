@@ -15,7 +15,8 @@ const ProbeBytes = 4
 const (
 	// testInterval is how long the result of a test holds. It bounds the system calls of a pipeline
 	// with very short steps.
-	testInterval = 2 * time.Millisecond
+	testInterval  = 2 * time.Millisecond
+	replyInterval = 100 * time.Millisecond
 	// proxyTime is added to the wait for each probe after a FIN. The kernel knows the round trip
 	// only as far as a proxy.
 	proxyTime = 25 * time.Millisecond
@@ -35,8 +36,9 @@ const (
 // data with a reset, and an open or half-closed one does not. A probe is therefore one byte of a
 // reply that the session has not sent yet.
 type prober struct {
-	testedAt     atomic.Int64 // by clock; when data was last sent to test the client
-	isHalfClosed atomic.Bool  // it has passed one after its FIN
+	testedAt     atomic.Int64  // by clock; when data was last sent to test the client
+	isHalfClosed atomic.Bool   // it has passed one after its FIN
+	repliedAt    time.Duration // by clock; see NeedsReplies
 
 	mu      sync.Mutex // held during a test
 	w       io.Writer
@@ -57,8 +59,8 @@ const (
 
 // judge decides by the state of a socket whose client was last tested a time ago.
 //
-// Replies are sent after each step of a postponed pipeline. They are probes too, whose reset the
-// next test finds. Only after a slow step is it worth waiting for one.
+// If a close could be hidden, replies are sent after each step of a postponed pipeline. They are
+// probes too, whose reset the next test finds. Only after a slow step is it worth waiting for one.
 func judge(s socketState, ago time.Duration, isHalfClosed bool) verdict {
 	wasSlow := ago >= max(slowStep, slowStepTrips*s.roundTrip)
 	switch {
@@ -88,7 +90,7 @@ func (c *Conn) verdict() verdict {
 }
 
 // HasGone reports whether the client of postponed commands has reset its connection. It may send
-// probes, and wait for them. The session must then send its replies, which continue the test.
+// probes, and wait for them. The session must then send its replies if NeedsReplies is true.
 func (c *Conn) HasGone() bool {
 	if c.test() == gone {
 		c.report()
@@ -96,6 +98,18 @@ func (c *Conn) HasGone() bool {
 	}
 	c.prober.testedAt.Store(int64(clock()))
 	return false
+}
+
+// NeedsReplies reports whether the replies to postponed commands must be sent now. They continue
+// the test of a client whose close could be hidden. Any other client gets them every replyInterval,
+// which restarts its read timeout. Only the session may call it.
+func (c *Conn) NeedsReplies() bool {
+	s, now := inspect(c.Conn), clock()
+	isDue := s.isClosed || s.unread > 0 || now-c.prober.repliedAt >= replyInterval
+	if isDue {
+		c.prober.repliedAt = now
+	}
+	return isDue
 }
 
 // hasStoppedWaiting is like HasGone, for a write that is about to begin. If a FIN cannot be tested,

@@ -11,8 +11,8 @@ import (
 // postponed, and tests their client with a few bytes of the unsent replies. This file supplies
 // those bytes, and ends the session of a client that has gone.
 //
-// A postponed pipeline sends its replies after each step, except for the last bytes. Those follow
-// after the next step, or before the session waits for input; see tcp.Conn.Await.
+// A postponed pipeline sends its replies between its steps, except for the last bytes. Those follow
+// with the next replies, or before the session waits for input; see tcp.Conn.Await.
 
 // beforeStep must precede each batch or other command, because it changes the reply buffer. It
 // returns an error and sets IsClosing if the client has gone.
@@ -22,7 +22,7 @@ func (p *Pipeline[R]) beforeStep() error {
 		return nil
 	}
 
-	if p.Client.HasGone() || p.sendReplies() != nil {
+	if p.Client.HasGone() || (p.Client.NeedsReplies() && p.sendReplies() != nil) {
 		p.IsClosing = true
 		return abandon.ErrAbandoned
 	}
