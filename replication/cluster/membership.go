@@ -11,6 +11,7 @@ import (
 	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 	"kvd/replication/wire"
 )
 
@@ -169,6 +170,21 @@ func (ms *membership) Buckets() string {
 	ms.core.Mutex.Lock()
 	defer ms.core.Mutex.Unlock()
 	return ms.core.Env.Topology.Buckets
+}
+
+// Policy returns the policy of the bucket of a key. Unlike Buckets, it takes no lock.
+func (ms *membership) Policy(key []byte) version.Policy { return ms.replica.Policy(key) }
+
+// RoundTrip returns the shortest recent round trip to any connected peer, or 0.
+func (ms *membership) RoundTrip() (shortest time.Duration) {
+	ms.core.Mutex.Lock()
+	defer ms.core.Mutex.Unlock()
+	for _, l := range ms.core.Env.Links {
+		if t := l.MinRoundTrip(); l.Up && t > 0 && (shortest == 0 || t < shortest) {
+			shortest = t
+		}
+	}
+	return shortest
 }
 
 // publish passes a member list to the transport. The caller holds mu.

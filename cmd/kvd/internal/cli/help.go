@@ -36,7 +36,7 @@ var ServerFlagGroups = []flagGroup{
 	{"Redis front end", []string{"redis", "redis-password", "redis-bucket", "redis-flush"}},
 	{"Memcached front end", []string{"memcached", "memcached-password", "memcached-bucket",
 		"memcached-flush", "memcached-plaintext"}},
-	{"Cache buckets", []string{"as-cache"}},
+	{"Redis and memcached front ends", []string{"as-cache", "unordered-pipelines"}},
 	{"Storage engine", []string{"memtable", "cache", "compression", "separate-values",
 		"scrub-period"}},
 	{"Tiering", []string{"tier", "tier-after", "tier-disk", "tier-cache"}},

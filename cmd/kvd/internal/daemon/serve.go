@@ -21,20 +21,21 @@ import (
 type serveSettings struct {
 	server.Config
 
-	admin            string // "": the port after that of the node
-	memory           cli.ByteSize
-	memtable, cache  cli.ByteSize
-	drain, scrub     time.Duration
-	logLevel         string
-	compression      string
-	anyAdmin         bool // --insecure-any-admin
-	withStdin        bool // shut down when stdin is closed
-	http             httpSettings
-	redis, memcached tcpSettings
-	asCache          cacheFlag
-	backups          nodebackup.Schedule
-	backupAllow      nodebackup.AllowList
-	tier             TierSettings
+	admin                 string // "": the port after that of the node
+	memory                cli.ByteSize
+	memtable, cache       cli.ByteSize
+	drain, scrub          time.Duration
+	logLevel              string
+	compression           string
+	anyAdmin              bool // --insecure-any-admin
+	withStdin             bool // shut down when stdin is closed
+	http                  httpSettings
+	redis, memcached      tcpSettings
+	asCache               cacheFlag
+	hasUnorderedPipelines bool
+	backups               nodebackup.Schedule
+	backupAllow           nodebackup.AllowList
+	tier                  TierSettings
 
 	client   *cli.ClientSettings // locates the known-nodes file of local clients
 	isMember bool                // Config.IsMember until the node is open, then what the node is
@@ -100,10 +101,13 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 	s.memcached.addFlags(f, "memcached", "memcached", "flush_all")
 	f.BoolVar(&s.memcached.isPlaintext, "memcached-plaintext", false,
 		"serve memcached without TLS, for clients that lack it; use only on a trusted network")
+	f.BoolVar(&s.hasUnorderedPipelines, "unordered-pipelines", false, "run pipelined Redis and "+
+		"memcached commands on different hash tags concurrently, which is faster; other clients "+
+		"can then see a later write without an earlier one")
 	f.Var(&s.asCache, "as-cache", "make the bucket of --redis and --memcached a cache with this "+
 		"default TTL (or never) and an optional size, such as 24h or 24h,10GB; the bucket must be "+
 		"empty, or a cache already")
-	cli.MarkSettings(f, "memcached-plaintext", "as-cache")
+	cli.MarkSettings(f, "memcached-plaintext", "unordered-pipelines", "as-cache")
 
 	s.backups.AddFlags(f)
 	s.backupAllow.AddFlag(f)

@@ -13,6 +13,8 @@ const (
 	hotSlots = 2048
 	// maxHotCount makes all tags that are really hot equal, so that all nodes prefer the same one.
 	maxHotCount = 32
+	// minHotCount is rare for a tag that shares its slot with others that are used as often.
+	minHotCount = 8
 	// maxCountedKeys keeps a bulk load from displacing the hot tags.
 	maxCountedKeys = hotSlots / 8
 	// contendedTime is how long commands join the queue of a tag after a conflict on it. When it
@@ -57,6 +59,30 @@ func (h *hotTags) noteConflict(key []byte) {
 	s.contendedUntil = time.Now().Add(contendedTime)
 }
 
+// useInStep counts a transaction of a pipeline, and returns those of its keys that are used often
+// or are contended. If there are any, it adds the key previous while that is hot too.
+func (h *hotTags) useInStep(keys [][]byte, previous []byte) (hot [][]byte, isContended bool) {
+	now := time.Now()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	isHot := func(s *hotSlot, hash uint64) bool {
+		return s.hash == hash && (s.count >= minHotCount || now.Before(s.contendedUntil))
+	}
+
+	for _, key := range keys {
+		s, hash := h.slotOf(key)
+		isMarked := s.use(hash, len(keys), now)
+		if isHot(s, hash) {
+			hot = append(hot, key)
+			isContended = isContended || isMarked
+		}
+	}
+	if len(hot) > 0 && previous != nil && isHot(h.slotOf(previous)) {
+		hot = append(hot, previous)
+	}
+	return hot, isContended
+}
+
 // use counts a transaction on keys, and returns the best home among them: the most used of those
 // that are contended, or else of all. It returns nil if no tag has been used repeatedly.
 func (h *hotTags) use(keys [][]byte) (home []byte, isContended bool) {
@@ -67,10 +93,7 @@ func (h *hotTags) use(keys [][]byte) (home []byte, isContended bool) {
 	best := 0
 	for _, key := range keys {
 		s, hash := h.slotOf(key)
-		isMarked := now.Before(s.contendedUntil)
-		if len(keys) <= maxCountedKeys && (s.hash == hash || !isMarked) {
-			s.countUse(hash)
-		}
+		isMarked := s.use(hash, len(keys), now)
 
 		rank := s.count - 1
 		if isMarked {
@@ -86,8 +109,12 @@ func (h *hotTags) use(keys [][]byte) (home []byte, isContended bool) {
 	return home, isContended
 }
 
-func (s *hotSlot) countUse(hash uint64) {
+// use counts a tag in a transaction of so many keys, and reports whether the slot has a contended
+// tag, which no other displaces.
+func (s *hotSlot) use(hash uint64, keys int, now time.Time) (isMarked bool) {
+	isMarked = now.Before(s.contendedUntil)
 	switch {
+	case keys > maxCountedKeys || (isMarked && s.hash != hash): // it does not count
 	case s.hash == hash:
 		s.count = min(s.count+1, maxHotCount)
 	case s.count > 1:
@@ -95,4 +122,5 @@ func (s *hotSlot) countUse(hash uint64) {
 	default:
 		*s = hotSlot{hash: hash, count: 1}
 	}
+	return isMarked
 }

@@ -106,14 +106,14 @@ func (l *largeReads) awaitTurn(ctx context.Context) (end func()) {
 
 // expectsLargeValues reports whether the reads of the group must wait for their turns.
 func (g *group) expectsLargeValues() bool {
-	return g.width < largeWidth && g.x.cluster != nil && g.x.large.areRecent()
+	return g.stride.Width < largeWidth && g.x.cluster != nil && g.x.large.areRecent()
 }
 
 // probes reports whether the group should send only its first read. It does at the beginning of a
 // pipeline, where it has the initial width.
 func (g *group) probes() bool {
 	isWrite := func(c frontend.Command) bool { return !c.Options.IsReadOnly }
-	return g.x.large.isFlooded() && g.width == frontend.MaxConcurrent &&
+	return g.x.large.isFlooded() && g.stride.Width == frontend.MaxConcurrent &&
 		!slices.ContainsFunc(g.commands, isWrite)
 }
 

@@ -119,8 +119,8 @@ func TestOnlyIndependentCommandsAreConcurrent(t *testing.T) {
 			{"atomic", "set a; roam a; roam a; set b; set a", 16, "[0 1 2]"},
 			{"atomic", "set a; set b; roam a; set c", 16, "[0][1]"},
 		} {
-			o.Bucket = c.bucket
-			g := New(&o).newGroup(t.Context(), batchOf(c.pipeline), c.width)
+			o.Bucket, o.UnorderedPipelines = c.bucket, true
+			g := New(&o).newGroup(t.Context(), batchOf(c.pipeline), frontend.Stride{Width: c.width})
 			got := ""
 			for _, chain := range g.others {
 				got += fmt.Sprint(chain.indexes)

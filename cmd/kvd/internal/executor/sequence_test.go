@@ -31,7 +31,7 @@ func TestSenderExecutesASequenceThatTheLeaderCannotDecode(t *testing.T) {
 					return t.Step()
 				}})
 		}
-		New(&o).Run(t.Context(), b, frontend.MaxConcurrent)
+		New(&o).Run(t.Context(), b, frontend.Stride{Width: frontend.MaxConcurrent})
 		if v, err := o.Store.Get(t.Context(), key("k"), client.ReadOptions{}); err != nil || len(v.All) != 1 ||
 			string(v.All[0]) != "abc" {
 			t.Errorf("one step has written %q, %v", v.All, err)

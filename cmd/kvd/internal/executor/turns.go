@@ -85,6 +85,20 @@ func (t *turns) join(keys int, hasPeers func() bool) *list.Element {
 	return t.waiters.PushBack(&turnWaiter{keys, make(chan struct{})})
 }
 
+// isFree reports whether a transaction on so many keys would probably begin at once.
+func (t *turns) isFree(keys int) bool {
+	if keys >= minBulkKeys {
+		isFree := t.bulk.TryAcquire(1)
+		if isFree {
+			t.bulk.Release(1)
+		}
+		return isFree
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.waiters.Len() == 0 && t.hasCapacityFor(keys)
+}
+
 func (t *turns) hasCapacityFor(keys int) bool { return t.used == 0 || t.used+keys <= t.limit }
 
 func (t *turns) await(ctx context.Context, place *list.Element) error {

@@ -89,9 +89,9 @@ type Group interface {
 	// complete.
 	TryFinish() bool
 	// Finish completes the commands as Executor.Run does, and ends the Group. Like Run, it returns
-	// the width for the next call and the time that the slowest command took. It does not block if
-	// TryFinish has succeeded.
-	Finish() (next int, slowest time.Duration)
+	// the stride for the next call and the time that the slowest command took. It does not block
+	// if TryFinish has succeeded.
+	Finish() (next Stride, slowest time.Duration)
 }
 
 // Waiter is a connection that awaits responses. Resume must not block.

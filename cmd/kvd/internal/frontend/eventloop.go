@@ -48,7 +48,7 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 	}
 
 	b := p.protocol.BeginBatch(p.Requests)
-	group := p.executor.Prepare(p.Context, b, p.width)
+	group := p.executor.Prepare(p.Context, b, p.stride)
 	if group == nil {
 		_, _ = p.protocol.EndBatch() // nothing has been executed
 		return tcp.Dedicated
@@ -74,7 +74,7 @@ func (p *Pipeline[R]) Flush() bool {
 		p.reset()
 	}
 
-	if p.Client.IsPostponed() {
+	if p.Client.IsPostponed() || p.refusal.err != nil {
 		return false // further commands may have waited in the socket
 	}
 	if len(p.Requests) == 0 {
@@ -92,5 +92,6 @@ func (p *Pipeline[R]) finishStarted() {
 	p.endStep(s.batch, next, slowest)
 	done, err := p.protocol.EndBatch()
 	p.Requests = slices.Delete(p.Requests, 0, done)
+	p.stride.advance(done)
 	p.IsClosing = err != nil
 }

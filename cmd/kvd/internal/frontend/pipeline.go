@@ -41,11 +41,22 @@ var ErrStalled = errors.New("not executed: an earlier command of the pipeline fa
 // a full disk they are not, because reads and deletes succeed.
 func MayStall(err error) bool { return !errors.Is(err, client.ErrDiskFull) }
 
+// WorseFailure returns the one of two errors that matters more to the later commands. Either may be
+// nil.
+func WorseFailure(a, b error) error {
+	if a == nil || (b != nil && (exceedsLimit(a) || !MayStall(a)) && !exceedsLimit(b)) {
+		return b
+	}
+	return a
+}
+
 // Protocol is the part of a session that is specific to a front end. R is a parsed command.
 type Protocol[R any] interface {
 	// Gather replaces Pipeline.Requests with the commands that have arrived, waiting for at least
 	// one. The commands that precede an error are still executed.
 	Gather() error
+	// Input returns the buffer from which Gather parses.
+	Input() *tcp.Buffer
 	// ReportReadError replies with the error that ends the session, if the client can act on it.
 	ReportReadError(err error)
 	// CountAuthorized returns how many of the first commands the caller may execute, and the
@@ -98,20 +109,26 @@ type Batch interface {
 
 	// Fail replaces the replies with err.
 	Fail(err error)
-	// HasStoreFailed reports whether a command has failed through no fault of its own, with an
-	// error for which MayStall is true.
-	HasStoreFailed() bool
+	// Failure returns an error of the store with which a command has failed, or nil; see
+	// WorseFailure.
+	Failure() error
+	// Writes reports whether any command may write, and OnlyDeletes whether all that do only delete
+	// data or change its expiry.
+	Writes() bool
+	OnlyDeletes() bool
 }
 
 // Executor is package executor, as a Pipeline sees it. One call of Run is a step of the pipeline,
-// and its width limits how many commands or keys of the batch it takes. Each step returns the width
-// for the next, and the time that its slowest command took.
+// and its stride limits how many commands or keys of the batch it takes. Each step returns the
+// stride for the next, and the time that its slowest command took.
 type Executor interface {
 	// Run executes or fails a non-empty prefix of b.
-	Run(ctx context.Context, b Batch, width int) (next int, slowest time.Duration)
+	Run(ctx context.Context, b Batch, s Stride) (next Stride, slowest time.Duration)
 	// Prepare is the beginning of Run for an event loop. It neither blocks nor accesses the store.
 	// It returns nil unless each command of the prefix is one request to a cluster.
-	Prepare(ctx context.Context, b Batch, width int) Group
+	Prepare(ctx context.Context, b Batch, s Stride) Group
+	// KeepsOrder reports whether the commands of a connection take effect in order, on any keys.
+	KeepsOrder() bool
 	// HasNativeTxns reports whether Run currently uses the transactions of a standalone node.
 	HasNativeTxns() bool
 }
@@ -130,7 +147,8 @@ type Pipeline[R any] struct {
 	out        *[]byte // the protocol's buffer of replies that have not been sent
 	hasStalled bool    // see ErrStalled
 	hasOffered bool    // see postponed.go
-	width      int     // for the next step of the executor
+	refusal    refusal
+	stride     Stride  // for the next step of the executor
 	started    started // the batch that an event loop has started, if any; see eventloop.go
 	admission  access.Admission
 }
@@ -139,23 +157,34 @@ type Pipeline[R any] struct {
 func NewPipeline[R any](c *tcp.Conn, x Executor, protocol Protocol[R], caller *Caller,
 	out *[]byte) Pipeline[R] {
 	return Pipeline[R]{Conn: c, protocol: protocol, executor: x, caller: caller, out: out,
-		width: MaxConcurrent}
+		stride: Stride{Width: MaxConcurrent}}
 }
 
 // Serve implements tcp.Session. It first executes any commands that an event loop has left.
 func (p *Pipeline[R]) Serve() (isIdle bool) {
 	defer p.endWrites() // also after a panic
 	for err := p.ReadErr; err != tcp.ErrIdle; err = p.protocol.Gather() {
+		// The input may have ended with the rest of a refused command, which was only discarded.
+		p.refusal.endAt(p.protocol.Input().StarvedAt())
 		p.executeAll()
+		prefersLongSteps := p.stride.PrefersLongSteps
+		p.reset()
 		if err != nil {
 			p.IsClosing = true
 			p.protocol.ReportReadError(err)
 		}
 		p.Client.NoteExecuted()
+		if p.refusal.err != nil && !p.IsClosing {
+			p.refusal.extend(p.protocol.Input())
+		}
 		if p.sendReplies() != nil || p.IsClosing {
 			return false
 		}
+		if prefersLongSteps && p.refusal.err == nil {
+			p.protocol.Input().ReadBulk()
+		}
 	}
+	p.refusal = refusal{}
 	return true
 }
 
@@ -195,7 +224,6 @@ func (p *Pipeline[R]) executeAll() {
 	if len(p.Requests) > 0 { // one of them may have authenticated the client
 		p.admit()
 	}
-	p.reset()
 }
 
 // beginWrites must precede each authorization. A change of the users then waits for the commands
@@ -213,7 +241,7 @@ func (p *Pipeline[R]) endWrites() {
 // reset forgets the effects of the executed commands on the rest of their pipeline.
 func (p *Pipeline[R]) reset() {
 	p.hasStalled = false
-	p.width = min(p.width, MaxConcurrent) // after large values, more of them are likely
+	p.stride = p.stride.atNextPipeline()
 	p.Memory.Resume()
 }
 
@@ -256,6 +284,7 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 			p.Run(p.protocol.BeginBatch(reqs[:authorized]))
 			done, err = p.protocol.EndBatch()
 			authorized -= done
+			p.stride.advance(done)
 		} else {
 			p.caller.CountDenied(refusal)
 			err = p.protocol.Deny(reqs, refusal)
@@ -279,18 +308,31 @@ func (p *Pipeline[R]) Run(b Batch) {
 		p.Finish(b, ErrStalled)
 		return
 	}
-	next, slowest := p.executor.Run(p.Context, b, p.width)
+	if p.refusal.appliesTo(b) && (!b.KeepFirst() || p.refusal.appliesTo(b)) {
+		p.Finish(b, p.refusal.err)
+		return
+	}
+	next, slowest := p.executor.Run(p.Context, b, p.stride)
 	p.endStep(b, next, slowest)
 }
 
-// endStep is called after each step of the executor. It records the next width, releases memory,
+// endStep is called after each step of the executor. It records the next stride, releases memory,
 // and notes whether the step has failed slowly enough to count as a stall.
-func (p *Pipeline[R]) endStep(b Batch, nextWidth int, slowest time.Duration) {
-	p.width = nextWidth
+func (p *Pipeline[R]) endStep(b Batch, next Stride, slowest time.Duration) {
+	p.stride = next
 	p.settle()
 	// A timeout for memory is not a stall, because small commands still succeed; see ErrStalled.
-	if b.HasStoreFailed() && !p.Memory.HasTimedOut() {
-		p.hasStalled = p.hasStalled || slowest >= StallTime
+	if err := b.Failure(); err != nil {
+		p.NoteFailure(err)
+		isSlow := slowest >= StallTime && MayStall(err) && !p.Memory.HasTimedOut()
+		p.hasStalled = p.hasStalled || isSlow
+	}
+}
+
+// NoteFailure records that a command has failed through no fault of its own; see refusal.
+func (p *Pipeline[R]) NoteFailure(err error) {
+	if p.executor.KeepsOrder() {
+		p.refusal.begin(err)
 	}
 }
 
@@ -298,6 +340,9 @@ func (p *Pipeline[R]) endStep(b Batch, nextWidth int, slowest time.Duration) {
 func (p *Pipeline[R]) Finish(b Batch, err error) {
 	if err != nil {
 		b.Fail(err)
+	}
+	if IsInDoubt(err) {
+		p.NoteFailure(err)
 	}
 	p.settle()
 }

@@ -14,7 +14,10 @@ type ReadList struct {
 	// HasRepeatedTag means that different keys have the same hash tag. Their reads must appear to
 	// happen in order.
 	HasRepeatedTag bool
-	MaxKeys        int // set by the executor
+
+	// The executor sets these. IsSnapshot means that all keys are read as of one moment.
+	MaxKeys    int
+	IsSnapshot bool
 
 	// indexes has the first key of each hash tag under the hash of that tag, and every other key
 	// under its own hash. A collision can only make a key unknown.

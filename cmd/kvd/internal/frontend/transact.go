@@ -47,9 +47,9 @@ type TxnOptions struct {
 	MayLeaveTag bool
 	// IsWatched means that the transaction depends on revisions that an earlier one has read.
 	IsWatched bool
-	// IsUnordered means that the transaction is one key of a command whose keys may be processed in
-	// any order, even if they have the same hash tag.
-	IsUnordered bool
+	// IsKeyOfCommand means that the transaction is one key of a command with several. An unordered
+	// pipeline processes those in any order, even if they have the same hash tag.
+	IsKeyOfCommand bool
 	// IsSlow means that the transaction has proved too slow to block other writes while it runs.
 	IsSlow bool
 	// IsLinearizable means that all keys that are read must be linearizable.

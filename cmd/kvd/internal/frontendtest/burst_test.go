@@ -204,7 +204,7 @@ func TestBurstOfPipelinesIsNotRefused(t *testing.T) {
 }
 
 // The node admits more than half of these commands at once, so two turns are enough.
-func TestPipelinesAreNotSerializedOnASmallNode(t *testing.T) {
+func TestUnorderedPipelinesAreNotSerializedOnASmallNode(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -213,6 +213,7 @@ func TestPipelinesAreNotSerializedOnASmallNode(t *testing.T) {
 			time.Sleep(delay)
 			return nil
 		}, 32<<20)
+		c.process(0).unorder(t)
 		var clients sync.WaitGroup
 		began := time.Now()
 		for i := range connections {

@@ -65,6 +65,13 @@ func TestCostTable(t *testing.T) {
 		c.check("Redis, pipeline of 8 HMSETs with EXPIRE",
 			c.redis(8, "HMSET hash@ field "+costValue+"\r\nEXPIRE hash@ 600\r\n", "+OK\r\n:1\r\n"), "syncs")
 
+		for _, p := range c.processes {
+			p.unorder(t)
+		}
+		c.check("Redis, unordered pipeline of 16 SETs", c.redis(16, set, "+OK\r\n"))
+		c.check("Redis, unordered pipeline of 8 HMSETs with EXPIRE",
+			c.redis(8, "HMSET hash@ field "+costValue+"\r\nEXPIRE hash@ 600\r\n", "+OK\r\n:1\r\n"), "syncs")
+
 		c.check("HTTP, PUT", c.http("PUT", "user", costValue, 204))
 		c.check("HTTP, GET", c.http("GET", "user", "", 200))
 		c.check("HTTP, linearizable PUT", c.http("PUT", atomicBucket, costValue, 204))

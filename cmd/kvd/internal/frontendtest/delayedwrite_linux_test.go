@@ -1,6 +1,7 @@
 package frontendtest
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/cmd/kvprove/testform"
+	"kvd/replication/client"
 	"kvd/replication/localtxn"
 )
 
@@ -45,6 +47,13 @@ func (s heldStore) Start(requests []*frontend.Request) {
 			s.Store.Start([]*frontend.Request{r})
 		}()
 	}
+}
+
+func (s heldStore) Transact(ctx context.Context, txn client.Txn) (client.TxnResult, error) {
+	if len(txn.Writes) > 0 {
+		defer s.hold(txn.Writes[0].Key, "slow")
+	}
+	return s.Store.Transact(ctx, txn)
 }
 
 // The kernel tells how a connection was closed, so these tests need TCP and the real clock.

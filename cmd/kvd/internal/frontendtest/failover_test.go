@@ -31,6 +31,8 @@ const (
 	replicas = 3
 	// longestFailover limits the time that an operation takes during a fault.
 	longestFailover = 2 * time.Second
+	// longestTakeover limits the time of a further command, once the nodes know of the fault.
+	longestTakeover = 150 * time.Millisecond
 	// faultTime is long enough for the victim's connections to time out.
 	faultTime = idleTimeout + 2*time.Second
 )
@@ -304,7 +306,12 @@ func (t *trial) checkResponse() {
 
 // succeed executes the operation, which must return the right result promptly.
 func (t *trial) succeed() {
-	if t.execute(); !t.hasSucceeded() || t.took > longestFailover+t.m.grace {
+	// The commands of a pipeline run one after another, and each partition may need a new leader.
+	limit := longestFailover + t.m.grace
+	if !t.request.isMulti {
+		limit += time.Duration(max(len(t.request.commands)-1, 0)) * longestTakeover
+	}
+	if t.execute(); !t.hasSucceeded() || t.took > limit {
 		t.fatalf("%v after %v", t.response, t.took)
 	}
 	t.checkResponse()

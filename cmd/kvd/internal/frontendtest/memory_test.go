@@ -272,6 +272,25 @@ func TestRefusedBinaryPacketIsSkipped(t *testing.T) {
 	})
 }
 
+// The value is refused before most of it has arrived.
+func TestFlagDoesNotFollowAValueThatLackedMemory(t *testing.T) {
+	testform.Slow(t)
+	onEachKindOfNode(t, func(t *testing.T, n limited) {
+		defer n.exhaust(forLarge)()
+		large := strings.Repeat("v", 500<<10)
+		for p, set := range map[protocol]string{viaRedis: "SET", viaMemcached: "set"} {
+			c, ready := n.dial(p), set+" ready-"+set+" 1"
+			if r := c.pipeline(set+" data "+large, ready); r.has(executed) {
+				t.Errorf("%s: %.200s", p, r.texts())
+			}
+			if data, retry := c.call(set+" data "+large), c.call(ready); data.outcome != notExecuted ||
+				retry.outcome != executed {
+				t.Errorf("%s without a pipeline: %.80s, %.80s", p, data.text, retry.text)
+			}
+		}
+	})
+}
+
 func TestSmallCommandsPassBetweenRefusedOnes(t *testing.T) {
 	testform.Slow(t)
 	onEachKindOfNode(t, func(t *testing.T, n limited) {
@@ -279,6 +298,7 @@ func TestSmallCommandsPassBetweenRefusedOnes(t *testing.T) {
 		large := strings.Repeat("v", budget.SmallBytes)
 		c.redis("set", "{t}string", large)
 		c.redis("set", "medium", large[:30<<10])
+		c.redis("set", "n", "7")
 		defer n.exhaust(forLarge)()
 		began := time.Now()
 		// A cluster retries a refused read until its deadline, and then skips the rest of the pipeline.
@@ -287,16 +307,20 @@ func TestSmallCommandsPassBetweenRefusedOnes(t *testing.T) {
 			rounds = 1
 		}
 		c.send(encodeRedis("set", "k", large) + "del" + strings.Repeat(" k", 5000) + "\r\n" +
-			strings.Repeat("get {t}string\r\nincr n\r\nping\r\n", rounds))
+			strings.Repeat("get {t}string\r\nget n\r\nincr n\r\nping\r\n", rounds))
 		set, del := c.readRedis(), c.readRedis()
 		if !set.isTryAgain() || !del.isTryAgain() {
 			t.Error("a large command was accepted")
 		}
 		for i := range rounds {
-			get, incr, ping := c.readRedis(), c.readRedis(), c.readRedis()
-			if !get.isTryAgain() || incr.text != fmt.Sprint(i+1) || ping.text != "PONG" {
-				t.Fatalf("round %d: %.80s; %s; %s", i, get.text, incr.text, ping.text)
+			// A write must not overtake the refused ones.
+			get, small, incr, ping := c.readRedis(), c.readRedis(), c.readRedis(), c.readRedis()
+			if !get.isTryAgain() || small.text != "7" || !incr.isTryAgain() || ping.text != "PONG" {
+				t.Fatalf("round %d: %.80s; %s; %s; %s", i, get.text, small.text, incr.text, ping.text)
 			}
+		}
+		if r := c.redis("incr", "n"); r.text != "8" {
+			t.Errorf("INCR after the pipeline: %s", r.text)
 		}
 		if took := time.Since(began); took > 2*budget.MaxWait+frontend.StoreTimeout {
 			t.Errorf("the pipeline took %v", took)

@@ -211,12 +211,12 @@ func TestOnlyARefusedWriteIsRepeated(t *testing.T) {
 			j.plan = plan{site{storeCall: storeCall{"Put", "atomic/bad", true}}: f}
 			j.sites = nil
 			j.mu.Unlock()
-			want, calls := "outcome unknown", 3
+			want, next, calls := "outcome unknown", "not executed", 2
 			if f == overloaded {
-				want, calls = d.stored, 4
+				want, next, calls = d.stored, d.stored, 4
 			}
 			c.Send(d.script("one=1 bad=1 two=1").request)
-			for _, want := range []string{d.stored, want, d.stored} {
+			for _, want := range []string{d.stored, want, next} {
 				if line, _ := c.In.ReadString('\n'); !strings.Contains(line, want) {
 					t.Fatalf("after %v: got %q, want %q", f.err, line, want)
 				}

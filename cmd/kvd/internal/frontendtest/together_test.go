@@ -97,12 +97,12 @@ func numbered(format string) (text string) {
 	return text
 }
 
-func TestCommandsShareMultiKeyRequests(t *testing.T) {
+func TestUnorderedCommandsShareMultiKeyRequests(t *testing.T) {
 	t.Parallel()
 	o := startLinkedCluster(t, 1)
 	store := &widthStore{Store: o.Store}
 	defer store.Close()
-	o.Store = store
+	o.Store, o.UnorderedPipelines = store, true
 	f := startFrontEnds(t, o)
 	defer f.close()
 	const batches = "start16 start64 start10"

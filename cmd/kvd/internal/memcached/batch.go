@@ -43,9 +43,9 @@ type progress struct {
 	doneKeys int // number of completed keys of the next command
 	// lost is an error that the client cannot be told in a reply, as after a command with noreply.
 	// The session reports it by closing the connection; see finish.
-	lost           error
-	hasStoreFailed bool // for any of the commands
-	lookups, hits  int  // for stats
+	lost          error
+	failure       error // see frontend.Batch
+	lookups, hits int   // for stats
 }
 
 func (b *batch) begin(reqs []request) {
@@ -90,8 +90,13 @@ func (b *batch) KeepFirst() bool {
 	return hasOthers
 }
 
-// HasStoreFailed reports whether a command has failed in a way that later ones probably would too.
-func (b *batch) HasStoreFailed() bool { return b.hasStoreFailed }
+func (b *batch) OnlyDeletes() bool {
+	return !slices.ContainsFunc(b.reqs, func(q request) bool {
+		return q.writes() && q.verb != verbDelete
+	})
+}
+
+func (b *batch) Failure() error { return b.failure }
 
 // storedKey returns key with the bucket prefix. The result is valid until the transaction ends.
 func (b *batch) storedKey(key []byte) []byte {
@@ -238,7 +243,9 @@ func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bo
 		err = frontend.PartlyApplied(err)
 	}
 
-	b.hasStoreFailed = b.hasStoreFailed || (isLoss(err) && frontend.MayStall(err))
+	if _, isRefused := errors.AsType[replyError](err); !isRefused {
+		b.failure = frontend.WorseFailure(b.failure, err)
+	}
 	switch {
 	case (q.isNoreply || q.returnsLoss) && isLoss(err): // no reply may report it; see request
 		b.lost = err

@@ -59,7 +59,7 @@ func (b *batch) Command(i int) frontend.Command {
 	p.result = &b.results[i]
 	p.meter.Reservation = b.meter.Reservation
 	c := p.command()
-	c.Options.IsUnordered = isMultiKey
+	c.Options.IsKeyOfCommand = isMultiKey
 	return c
 }
 
@@ -77,5 +77,7 @@ func (ps *parts) release() {
 	for _, p := range ps.all[:ps.n] {
 		*p = part{key: frontend.Recycle(p.key)}
 	}
-	partsPool.Put(ps)
+	if len(ps.all) <= 2*frontend.MaxPipeline { // a pool is not part of the memory budget
+		partsPool.Put(ps)
+	}
 }

@@ -66,7 +66,7 @@ func (r *reader) forget() {
 }
 
 // isFull reports whether the parsed commands should be executed before more are parsed.
-func (r *reader) isFull() bool { return len(r.words) > 2*r.FreeArgs() }
+func (r *reader) isFull() bool { return len(r.words) > r.MaxArgs() }
 
 // next parses the next command into q, which must be zero. It returns errMore if the command is
 // incomplete. A replyError or a lack of memory rejects only this command. Any other error closes

@@ -21,6 +21,10 @@ type session struct {
 	caller   frontend.Caller
 	hasBegun bool // a command with keys has been parsed while the client had access
 	usesNoop bool // the client has sent a no-op, which is how it waits for quiet commands
+	// shortage is a command that has lacked memory, and whose rest is being discarded. Its error
+	// waits for that, so that the input which the client has sent behind it can be told from a
+	// retry.
+	shortage *request
 	// batch is the current batch. Between batches it keeps only its buffers, and the unsent replies
 	// in out.
 	batch batch
@@ -30,6 +34,9 @@ type session struct {
 func (s *session) forget() {
 	clear(s.Requests)
 	s.Requests = s.Requests[:0]
+	if cap(s.Requests) > 2*frontend.MaxPipeline {
+		s.Requests = nil
+	}
 	s.in.forget()
 }
 
@@ -41,6 +48,8 @@ func (s *session) Shrink() {
 	s.batch.results = tcp.KeepSmall(s.batch.results)
 	s.batch.keyBuf = tcp.KeepSmall(s.batch.keyBuf)
 }
+
+func (s *session) Input() *tcp.Buffer { return &s.in.Buffer }
 
 // Gather reads until at least one command is complete, and parses the input into Requests.
 func (s *session) Gather() error {
@@ -100,7 +109,17 @@ const requestBytes = 256
 func (s *session) take() error {
 	defer s.noteExpectedReplies()
 	s.in.IsAuthenticated = s.caller.IsAuthenticated()
-	for len(s.Requests) < min(frontend.MaxPipeline, s.FreeBytes/requestBytes) && !s.in.isFull() {
+	maxRequests := max(min(frontend.MaxPipeline, s.FreeBytes/requestBytes), s.in.BulkCommands())
+	for len(s.Requests) < maxRequests && !s.in.isFull() {
+		if s.shortage != nil {
+			if err := s.in.discard(); err != nil {
+				return err
+			}
+			s.Requests = append(s.Requests, *s.shortage)
+			s.shortage = nil
+			s.Arrived()
+		}
+
 		s.Requests = append(s.Requests, request{})
 		q := &s.Requests[len(s.Requests)-1]
 		err := s.in.next(q)
@@ -110,6 +129,11 @@ func (s *session) take() error {
 		switch {
 		case isLargeSet(q, err):
 			q.server = largeSetCommand
+		case errors.Is(err, budget.ErrExhausted) && s.in.IsAuthenticated:
+			q.server, q.keys, q.words, q.value = refused(err), nil, nil, nil
+			s.shortage = new(*q)
+			s.Requests = s.Requests[:len(s.Requests)-1]
+			continue
 		case isRefused, errors.Is(err, budget.ErrExhausted):
 			q.server = refused(err)
 			q.keys = nil
@@ -176,7 +200,12 @@ func (s *session) divertLogin(q *request) {
 // refused returns a command that only replies with an error.
 func refused(err error) *serverCommand {
 	return &serverCommand{needs: frontend.User,
-		do: func(*session, *request) (*reply, error) { return nil, err }}
+		do: func(s *session, _ *request) (*reply, error) {
+			if errors.Is(err, budget.ErrExhausted) {
+				s.NoteFailure(err)
+			}
+			return nil, err
+		}}
 }
 
 func (s *session) ReportReadError(err error) {

@@ -34,9 +34,9 @@ type batch struct {
 	isStale       bool          // a watched key has changed, so nothing was executed
 	err           error         // why the batch, or one of its parts, has failed
 
-	reads          int    // the requests that ListReads has listed
-	hasStoreFailed bool   // the reply of a request is a store failure
-	parts          *parts // set from the first call of Command until Complete
+	reads   int    // the requests that ListReads has listed
+	failure error  // see frontend.Batch
+	parts   *parts // set from the first call of Command until Complete
 }
 
 // watched is a key and its revision at the time of WATCH.
@@ -62,11 +62,19 @@ func (b *batch) KeepFirst() bool {
 	return true
 }
 
-func (b *batch) HasStoreFailed() bool { return b.hasStoreFailed }
+func (b *batch) OnlyDeletes() bool {
+	return !slices.ContainsFunc(b.reqs, func(r request) bool {
+		return r.flags&(writes|loose) == writes && r.name != "getdel" && r.name != "hdel"
+	})
+}
 
-// noteFailure records err for HasStoreFailed.
+func (b *batch) Failure() error { return b.failure }
+
+// noteFailure records err for Failure.
 func (b *batch) noteFailure(err error) {
-	b.hasStoreFailed = b.hasStoreFailed || (isStoreFailure(err) && frontend.MayStall(err))
+	if isStoreFailure(err) {
+		b.failure = frontend.WorseFailure(b.failure, err)
+	}
 }
 
 // needs returns the requirements of the requests for their transaction. They follow from the flags

@@ -165,7 +165,7 @@ func (b *batch) Complete(errs []error) (replyBytes int) {
 		}
 		b.w.Out = append(b.w.Out, p.writer.Out...)
 		p.writer.Out = frontend.Recycle(p.writer.Out) // its reservation now covers the copy
-		b.hasStoreFailed = b.hasStoreFailed || p.hasStoreFailed
+		b.failure = frontend.WorseFailure(b.failure, p.failure)
 		b.call.hits += p.call.hits
 		b.call.misses += p.call.misses
 	}
@@ -183,5 +183,7 @@ func (b *batch) releaseParts() {
 		p.writer.Out = frontend.Recycle(p.writer.Out)
 		p.keys[0] = frontend.Recycle(p.keys[0])
 	}
-	partsPool.Put(ps)
+	if len(ps.all) <= 2*frontend.MaxPipeline { // a pool is not part of the memory budget
+		partsPool.Put(ps)
+	}
 }

@@ -9,6 +9,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/cmd/kvd/internal/redis/resp"
+	"kvd/lsm/budget"
 )
 
 // session is the state of one connection. The embedded Pipeline runs the command loop, and calls
@@ -38,6 +39,8 @@ var limits = resp.Limits{Args: 128 << 10, ArgBytes: 8 << 20, Bytes: 16 << 20}
 
 func (s *session) IsAuthenticated() bool { return s.caller.IsAuthenticated() }
 
+func (s *session) Input() *tcp.Buffer { return &s.in.Buffer }
+
 // Gather reads until at least one command is complete, and parses the input into Requests.
 func (s *session) Gather() error {
 	for {
@@ -56,7 +59,10 @@ func (s *session) Gather() error {
 func (s *session) take() error {
 	clear(s.Requests) // drop references to the input buffer
 	s.Requests = s.Requests[:0]
-	if s.in.HasManyArgs() {
+	if cap(s.Requests) > 2*frontend.MaxPipeline {
+		s.Requests = nil
+	}
+	if s.in.HasManyArgs() || s.in.BulkCommands() > 0 {
 		s.in.Trim()
 	}
 
@@ -66,7 +72,8 @@ func (s *session) take() error {
 		s.in.Limits = resp.BeforeAuth
 	}
 
-	for len(s.Requests) < frontend.MaxPipeline && !s.in.HasManyArgs() {
+	maxRequests := max(frontend.MaxPipeline, s.in.BulkCommands())
+	for len(s.Requests) < maxRequests && !s.in.HasManyArgs() {
 		args, err := s.in.Next()
 		if limit, ok := err.(*resp.LimitError); ok {
 			s.Arrived()
@@ -108,8 +115,14 @@ func overLimit(e *resp.LimitError) *command {
 	if e.IsTemporary {
 		err = refuse("%s %v", codeTryAgain, e)
 	}
-	if strings.EqualFold(e.Name, "watch") {
+	switch {
+	case strings.EqualFold(e.Name, "watch"):
 		return refusedWatch(err)
+	case e.IsTemporary:
+		return &command{rule: anyUser, do: func(s *session, _ request) error {
+			s.NoteFailure(budget.ErrExhausted)
+			return err
+		}}
 	}
 	return refused(err)
 }

@@ -2,16 +2,20 @@ package redis
 
 import "kvd/cmd/kvd/internal/frontend"
 
-// ListReads implements frontend.Batch. A command on several keys gets a snapshot of its own.
+// ListReads implements frontend.Batch. A command on several keys needs a snapshot, and gets one of
+// its own if the list is none, or is too short.
 func (b *batch) ListReads(list *frontend.ReadList) (isWhole bool) {
 	for b.reads = 0; b.reads < len(b.reqs); b.reads++ {
 		r := &b.reqs[b.reads]
 		first, last := r.keys.span(r.args)
-		if r.flags&(writes|linearizable|scripted) != 0 || first < last {
+		if r.flags&(writes|linearizable|scripted) != 0 || (first < last && !list.IsSnapshot) {
 			return false
 		}
-		if first == last && !list.Add(b.call.prefix, r.args[first]) {
+		if len(list.Keys)+last-first >= list.MaxKeys {
 			break
+		}
+		for i := first; i <= last; i += r.keys.step {
+			list.Add(b.call.prefix, r.args[i])
 		}
 	}
 	return true

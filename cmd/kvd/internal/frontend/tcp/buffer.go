@@ -36,6 +36,11 @@ type Buffer struct {
 	free    int       // the bytes that need no reservation
 	wanted  inputSize // see Expect
 	granted inputSize // what the free bytes and the reservation cover together
+
+	received     int64 // see Received
+	starvedAt    int64 // see StarvedAt
+	lastRead     int   // in bytes
+	bulkCommands int   // see BulkCommands
 }
 
 // inputSize is the size of a buffer, and the number of arguments that are parsed from it.
@@ -94,6 +99,7 @@ func (b *Buffer) Refuse() error {
 // Fill reads more bytes or reserves memory, and may wait for either; it never waits for memory if
 // the buffer is empty or IsFull is true. It invalidates all slices of Buf.
 func (b *Buffer) Fill() error {
+	b.starvedAt = b.Parsed()
 	b.Trim()
 	held := len(b.Buf) - b.From
 	wanted := b.wanted
@@ -120,8 +126,15 @@ func (b *Buffer) Fill() error {
 	}
 
 	b.resize(size)
+	return b.read()
+}
+
+// read appends input to a buffer that is not full.
+func (b *Buffer) read() error {
 	n, err := b.r.Read(b.Buf[len(b.Buf):cap(b.Buf)])
 	b.Buf = b.Buf[:len(b.Buf)+n]
+	b.received += int64(n)
+	b.lastRead = n
 	if n > 0 {
 		return nil
 	}
@@ -167,6 +180,7 @@ func (b *Buffer) Trim() {
 		return
 	}
 	previous := b.granted
+	b.bulkCommands = 0
 	b.granted = b.freeSize()
 	b.granted.bytes = max(b.free, len(b.Buf)-b.From)
 	b.resize(min(cap(b.Buf), b.granted.bytes))

@@ -61,6 +61,10 @@ type Reader struct {
 	isRefused bool // the remaining arguments are discarded
 	skipsLine bool // the rest of an inline command is discarded
 	skip      int  // remaining bytes of a discarded argument
+	// shortage is the error of the discarded command, if it has lacked memory. It is returned at
+	// the end of that command, so that the input which the client has sent behind it can be told
+	// from a retry.
+	shortage *LimitError
 }
 
 type span struct{ from, to int } // relative to where the command begins
@@ -107,7 +111,7 @@ func (r *Reader) Shrink() {
 
 // HasManyArgs reports whether the commands that Next has returned should be executed, and Trim
 // called, before more are parsed.
-func (r *Reader) HasManyArgs() bool { return len(r.out) > 2*r.FreeArgs() }
+func (r *Reader) HasManyArgs() bool { return len(r.out) > r.MaxArgs() }
 
 // Pending reports whether a command has arrived in part.
 func (r *Reader) Pending() bool { return r.isRefused || r.Buffer.Pending() }
@@ -118,14 +122,21 @@ func (r *Reader) Next() ([][]byte, error) {
 	if r.Refusal != nil { // Fill has found no memory for the incomplete command
 		r.skipsLine = r.Buf[r.From] != '*'
 		err := r.Refuse()
-		return nil, r.drop(&LimitError{Reason: err.Error(),
-			IsTemporary: !errors.Is(err, budget.ErrTooLarge)})
+		limit := &LimitError{Reason: err.Error(), IsTemporary: !errors.Is(err, budget.ErrTooLarge)}
+		if err := r.drop(limit); !limit.IsTemporary || !r.isRefused {
+			return nil, err
+		}
+		r.shortage = limit
 	}
 
 	if r.isRefused {
 		if err := r.discard(); err != nil {
 			return nil, err
 		}
+	}
+	if limit := r.shortage; limit != nil {
+		r.shortage = nil
+		return nil, limit
 	}
 
 	if r.From == r.At { // a new command begins

@@ -1,0 +1,38 @@
+package frontend
+
+// Stride is what the steps of a connection have learned about how much the next one should take.
+type Stride struct {
+	// Width is the number of commands or keys whose values are expected to fit in memory.
+	Width int
+	// SnapshotKeys, unless it is 0, limits the keys of a snapshot. Unlike Width, it stays high from
+	// one pipeline to the next, and a snapshot that is too large yields nothing.
+	SnapshotKeys int
+	// TxnKeys, unless it is 0, limits the keys of a transaction, because longer ones have met
+	// conflicts. It also outlasts a pipeline.
+	TxnKeys int
+	// Home, unless it is nil, is the hot key whose queue the last transaction has joined. It also
+	// outlasts a pipeline.
+	Home []byte
+	// WithoutSnapshot and WithoutTxn are the numbers of next commands that do not share a snapshot,
+	// or a transaction across hash tags, because one has failed or would not pay.
+	WithoutSnapshot, WithoutTxn int
+	// HasReplies means that a command of the pipeline is complete. Its reply lets the node test
+	// whether the client has gone while the next step waits; see package abandon.
+	HasReplies bool
+	// PrefersLongSteps means that the last step has written, and that commands like its own cost
+	// less the more of them a step has.
+	PrefersLongSteps bool
+}
+
+// advance records that n commands are complete.
+func (s *Stride) advance(n int) {
+	s.HasReplies = s.HasReplies || n > 0
+	s.WithoutSnapshot = max(s.WithoutSnapshot-n, 0)
+	s.WithoutTxn = max(s.WithoutTxn-n, 0)
+}
+
+// atNextPipeline keeps a narrow width, because more large values are likely.
+func (s Stride) atNextPipeline() Stride {
+	return Stride{Width: min(s.Width, MaxConcurrent), SnapshotKeys: s.SnapshotKeys,
+		TxnKeys: s.TxnKeys, Home: s.Home}
+}

@@ -1,0 +1,209 @@
+package frontendtest
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/cmd/kvd/internal/frontend"
+	"kvd/replication/client"
+)
+
+// These tests cover the steps of ordered pipelines: what they cost, and how they fail.
+
+func TestFlagIsNotSetBeforeItsData(t *testing.T) {
+	t.Parallel()
+	for _, bucket := range []string{atomicBucket, lwwBucket} {
+		synctest.Test(t, func(t *testing.T) {
+			p := startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
+				if call.isWrite && strings.HasSuffix(call.key, "data") {
+					time.Sleep(100 * time.Millisecond)
+				}
+				return nil
+			}).process(0)
+			f := startFrontEnds(t, frontend.Options{Store: p.store, Cluster: p.node, Bucket: bucket})
+			defer f.close()
+			f.dial(viaRedis).send("SET r-data 1\r\nSET r-ready 1\r\n")
+			f.dial(viaMemcached).send("set m-data 0 0 1\r\n1\r\nset m-ready 0 0 1\r\n1\r\n")
+
+			reader := f.dial(viaRedis)
+			time.Sleep(50 * time.Millisecond)
+			reader.expect(t, "GET r-ready => nil", "GET m-ready => nil")
+			time.Sleep(time.Second)
+			reader.expect(t, "GET r-ready => 1", "GET m-ready => 1")
+		})
+	}
+}
+
+func TestPipelinedReadsDoNotFindTheFlagWithoutItsData(t *testing.T) {
+	t.Parallel()
+	for _, bucket := range []string{atomicBucket, lwwBucket} {
+		synctest.Test(t, func(t *testing.T) {
+			p := startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
+				if !call.isWrite && strings.HasSuffix(call.key, "ready") {
+					time.Sleep(100 * time.Millisecond)
+				} else if !call.isWrite {
+					time.Sleep(2 * time.Millisecond)
+				}
+				return nil
+			}).process(0)
+			f := startFrontEnds(t, frontend.Options{Store: p.store, Cluster: p.node, Bucket: bucket})
+			defer f.close()
+			var writer sync.WaitGroup
+			writer.Go(func() {
+				time.Sleep(50 * time.Millisecond)
+				f.dial(viaRedis).expect(t, "SET data 1 => OK", "SET ready 1 => OK")
+			})
+			f.dial(viaRedis).expectPipeline(t, "GET ready => 1", "GET data => 1")
+			writer.Wait()
+		})
+	}
+}
+
+// failWritesOf returns a node on which the writes of the key "bad" fail after a while.
+func failWritesOf(t *testing.T, f *fault) *process {
+	return startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
+		if !call.isWrite || call.key != "atomic/bad" {
+			return nil
+		}
+		time.Sleep(10 * time.Millisecond)
+		return f
+	}).process(0)
+}
+
+func TestWritesBehindAFailedCommandAreRefused(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p := failWritesOf(t, &fault{err: errLateInDoubt})
+		conn := p.dial(viaRedis)
+		conn.expectPipeline(t, "SET a 1 => OK", "PING => PONG", "SET bad 1 => ERR outcome unknown",
+			"GET a => 1", "DEL a => TRYAGAIN", "MULTI => OK", "SET b 1 => QUEUED", "EXEC => TRYAGAIN", "GET a => 1")
+		conn.expect(t, "SET b 2 => OK")
+
+		// More commands follow than the node parses at a time.
+		conn.expectPipeline(t, slices.Concat([]string{"SET bad 1 => ERR outcome unknown", "PING => PONG"},
+			series(10_000, "SET key:# 1 => TRYAGAIN"))...)
+		conn.expect(t, "DBSIZE => 2", "SET b 3 => OK")
+
+		// An error of the command itself concerns no other.
+		conn.expectPipeline(t, "HSET a f v => WRONGTYPE", "SET "+strings.Repeat("k", 70_000)+" 1 => ERR",
+			"SET b 4 => OK")
+	})
+}
+
+func TestWriteThatArrivesDuringAFailingCommandIsRefused(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		conn := failWritesOf(t, &fault{err: errLateInDoubt}).dial(viaRedis)
+		conn.send("SET bad 1\r\n")
+		time.Sleep(5 * time.Millisecond)
+		conn.send("SET ready 1\r\n")
+		if first, second := conn.readLine(), conn.readLine(); !strings.HasPrefix(second, "-TRYAGAIN") {
+			t.Errorf("got %q and then %q", first, second)
+		}
+		conn.expect(t, "GET ready => nil", "SET ready 1 => OK")
+	})
+}
+
+func TestDeletesFollowAWriteThatFoundTheDiskFull(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		conn := failWritesOf(t, &fault{err: client.ErrDiskFull}).dial(viaRedis)
+		conn.expect(t, "SET old 1 => OK")
+		conn.expectPipeline(t, "SET bad 1 => MISCONF", "SET ready 1 => MISCONF", "DEL old => 1")
+	})
+}
+
+func TestLongPipelinesShareTransactions(t *testing.T) {
+	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
+		redis, memcached := r.process(0).dial(viaRedis), r.process(0).dial(viaMemcached)
+		for _, c := range []struct {
+			conn      *connection
+			n         int
+			format    string
+			maxWrites int64
+		}{
+			{redis, 50, "SET a# v => OK", 1},
+			{redis, 50, "EXPIRE a# 100 => 1", 1},
+			{redis, 50, "EVAL return(redis.call('incr',KEYS[1])) 1 s# => 1", 2}, // the input buffer grows
+			{redis, 20_000, "SET bulk# v => OK", 8},
+			{memcached, 5000, "set m# 1 => ", 8},
+		} {
+			r.writes.Store(0)
+			c.conn.expectPipeline(t, series(c.n, c.format)...)
+			if writes := r.writes.Load(); writes > c.maxWrites {
+				t.Errorf("%d times %s took %d commits", c.n, c.format, writes)
+			}
+		}
+		redis.expect(t, "DBSIZE => 25100")
+	})
+}
+
+func TestRefusedTransactionFailsNoCommand(t *testing.T) {
+	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
+		conn := r.process(0).dial(viaRedis)
+		for i, f := range []*fault{overloaded, noQuorum, {err: client.ErrTxnTooLarge}, {conflicts: true}} {
+			r.nextWrite.Store(f)
+			conn.expectPipeline(t, series(40, fmt.Sprint("INCR n# => ", i+1))...)
+		}
+
+		r.nextWrite.Store(&fault{err: errLateInDoubt, isApplied: true})
+		conn.expectPipeline(t, series(8, "INCR m# => ERR outcome unknown")...)
+		conn.expectPipeline(t, series(8, "GET m# => 1")...)
+	})
+}
+
+func TestPipelinedReadsOfLargeHashesShareRequests(t *testing.T) {
+	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
+		const hashes = 30
+		conn := r.process(0).dial(viaRedis)
+		fields := strings.Join(series(2000, "field-# value-#"), " ")
+		for i := range hashes {
+			conn.expect(t, fmt.Sprintf("HSET h%d %s => 2000", i+1, fields))
+		}
+		r.reads.Store(0)
+		conn.expectPipeline(t, series(hashes, "HGET h# field-# => value-#")...)
+		if reads := r.reads.Load(); reads > hashes/3 {
+			t.Errorf("%d reads took %d requests", hashes, reads)
+		}
+	})
+}
+
+// Each connection carries the calls of many callers, all of which count in two global keys.
+func TestMultiplexedConnectionsShareTheCommitsOfHotKeys(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const connections, pipelines, calls = 4, 6, 20
+		var commits atomic.Int64
+		c := startCluster(t, 1, 3, func(_ int, call storeCall) *fault {
+			if call.isWrite && call.method != furtherKey {
+				commits.Add(1)
+			}
+			return nil
+		})
+
+		var clients sync.WaitGroup
+		for i := range connections {
+			clients.Go(func() {
+				conn := c.process(i % 3).dial(viaRedis)
+				call := fmt.Sprintf("GET s%d:#; EXPIRE s%[1]d:# 100; INCR u%[1]d:#; INCR x; INCR y", i)
+				for range pipelines {
+					conn.expectPipeline(t, strings.Split(strings.Join(series(calls, call), "; "), "; ")...)
+				}
+			})
+		}
+		clients.Wait()
+
+		const total = connections * pipelines * calls
+		c.process(0).dial(viaRedis).expect(t, fmt.Sprintf("MGET x y => [%d %[1]d]", total),
+			fmt.Sprint("GET u0:1 => ", pipelines))
+		if n := commits.Load(); n > 2*connections*pipelines {
+			t.Errorf("%d pipelines took %d commits", connections*pipelines, n)
+		}
+	})
+}
