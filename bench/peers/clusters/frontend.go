@@ -35,7 +35,11 @@ func measureFrontEnd(ctx context.Context, t *turn) error {
 
 	l := layout{nodes: peerNodes}
 	for range peerNodes {
-		l.frontEnds = append(l.frontEnds, []string{"--redis", testaddr.Free()})
+		flags := []string{"--redis", testaddr.Free()}
+		if t.isUnordered && t.build == t.subjects[len(t.subjects)-1].build {
+			flags = append(flags, "--unordered-pipelines")
+		}
+		l.frontEnds = append(l.frontEnds, flags)
 	}
 
 	return t.withCluster(ctx, l, func(c *cluster) error {
@@ -62,8 +66,11 @@ type redisJob struct {
 	loaded         [][][]byte // keys, by primary
 }
 
+// bulkPipeline is the length of the pipelines of a bulk load.
+const bulkPipeline = 20_000
+
 // redisCommands loads the keys, runs closed loops of GET and SET with pipelines of 1 and 16
-// commands, and ends with one burst of writes.
+// commands, and then those of a single writer. It ends with one burst of writes.
 func (t *turn) redisCommands(s *redisService) error {
 	job := redisJob{loaded: make([][][]byte, len(s.primaries))}
 	for i := range t.keys {
@@ -87,6 +94,15 @@ func (t *turn) redisCommands(s *redisService) error {
 					return fmt.Errorf("%s: %w", what, err)
 				}
 			}
+		}
+	}
+
+	// Order costs most where no other caller shares the syncs.
+	job.callers = 1
+	for _, job.depth = range []int{16, bulkPipeline} {
+		what := fmt.Sprintf("SET, callers: 1, pipeline: %d", job.depth)
+		if err := t.redisLoop(s, what, job); err != nil {
+			return fmt.Errorf("%s: %w", what, err)
 		}
 	}
 

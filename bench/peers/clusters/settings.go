@@ -15,6 +15,7 @@ import (
 type settings struct {
 	tree, cache    string
 	against, peers []string
+	isUnordered    bool
 	control        bool
 	rounds, keys   int
 	window         time.Duration
@@ -60,6 +61,8 @@ func (s *settings) flags() *flag.FlagSet {
 	choiceFlag(f, &s.peers, "peers", "",
 		"requests, ycsb, transfers, standalone, frontend, http, tail, watch, failover: "+
 			"other `stores`", peers)
+	f.BoolVar(&s.isUnordered, "unordered", false,
+		"frontend: start the new build with --unordered-pipelines")
 	choiceFlag(f, &s.requests, "requests", "put,cas,get", "requests, ycsb: `types`", requestTypes)
 	listFlag(f, &s.nodes, "nodes", "3", "requests, ycsb, overload: `numbers` of nodes", positive)
 	listFlag(f, &s.callers, "callers", "64",
