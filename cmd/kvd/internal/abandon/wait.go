@@ -21,7 +21,10 @@ type wait struct {
 
 	mu    sync.Mutex
 	began time.Duration // by clock, or 0 if no commands are waiting; only the session sets it
-	timer *time.Timer
+	// The timer keeps running when a wait ends, because setting it for each command would wake
+	// other threads.
+	timer      *time.Timer
+	isTimerSet bool
 
 	// These belong to the session, and are times by clock. All input that had arrived by emptiedAt
 	// has been read, and all that had arrived by servedUntil has been executed.
@@ -44,9 +47,10 @@ func (c *Conn) BeginWait() {
 	w.began = clock()
 	if w.timer == nil {
 		w.timer = time.AfterFunc(minTimeout, c.postpone)
-	} else {
+	} else if !w.isTimerSet {
 		w.timer.Reset(minTimeout)
 	}
+	w.isTimerSet = true
 }
 
 // postpone marks the waiting commands as postponed, unless their client has already closed.
@@ -55,8 +59,11 @@ func (c *Conn) postpone() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	waited := clock() - w.began
-	if w.began == 0 || waited < minTimeout {
-		return // the timer belongs to an earlier wait
+	if w.isTimerSet = w.began != 0 && waited < minTimeout; w.isTimerSet {
+		w.timer.Reset(minTimeout - waited) // it was set for an earlier wait
+	}
+	if w.began == 0 || w.isTimerSet {
+		return
 	}
 
 	// If the timer is late, the client has had the time to wait and give up.
@@ -102,6 +109,5 @@ func (c *Conn) EndWait() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.began = 0
-	w.timer.Stop()
 	w.isPostponed.Store(false)
 }
