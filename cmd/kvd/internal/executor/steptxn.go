@@ -53,8 +53,9 @@ func (g *group) planTransaction() *stepPlan {
 func (g *group) planPrefix(costs stepCosts, maxKeys int,
 	matches func(*frontend.Command) bool) *stepPlan {
 	length := g.batch.Len()
-	if g.stride.Width < frontend.MaxConcurrent { // the values are large
-		length = min(length, max(g.stride.Width, minTxnCommands))
+	// Any other width means that the values are small, or that their size is not known yet.
+	if w := g.stride.Width; w != frontend.MaxConcurrent && w < frontend.MaxPipeline {
+		length = min(length, max(w, minTxnCommands))
 	}
 
 	p := newStepPlan(costs, min(length, maxKeys))
@@ -216,7 +217,10 @@ func (g *group) completeTransaction(n int) frontend.Stride {
 	next := g.stride
 	size := max(g.bytes, g.batch.Complete(g.errs[:n]), 1)
 	next.Width = max(min(frontend.MaxBatchBytes/(size/n+1), frontend.MaxPipeline), 1)
-	next.PrefersLongSteps = true
+	if next.Width == frontend.MaxConcurrent {
+		next.Width--
+	}
+	next.PrefersLongSteps = g.plan != nil
 	if next.TxnKeys += next.TxnKeys / minTxnKeys; next.TxnKeys >= maxTxnKeys {
 		next.TxnKeys = 0
 	}

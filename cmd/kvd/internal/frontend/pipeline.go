@@ -167,7 +167,10 @@ func (p *Pipeline[R]) Serve() (isIdle bool) {
 		// The input may have ended with the rest of a refused command, which was only discarded.
 		p.refusal.endAt(p.protocol.Input().StarvedAt())
 		p.executeAll()
-		prefersLongSteps := p.stride.PrefersLongSteps
+		// Another command at the end, such as SELECT, may have stopped the parser early.
+		n := len(p.Requests)
+		prefersLongSteps := p.stride.PrefersLongSteps && n > 1 &&
+			p.protocol.IsBatched(&p.Requests[n-1])
 		p.reset()
 		if err != nil {
 			p.IsClosing = true
@@ -281,12 +284,12 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 
 		done := 1
 		if authorized > 0 {
-			p.Run(p.protocol.BeginBatch(reqs[:authorized]))
+			p.Run(p.protocol.BeginBatch(reqs[:min(authorized, p.stride.maxBatch())]))
 			done, err = p.protocol.EndBatch()
 			authorized -= done
 			p.stride.advance(done)
 		} else {
-			p.caller.CountDenied(refusal)
+			p.NoteDenial(refusal)
 			err = p.protocol.Deny(reqs, refusal)
 		}
 
@@ -326,13 +329,6 @@ func (p *Pipeline[R]) endStep(b Batch, next Stride, slowest time.Duration) {
 		p.NoteFailure(err)
 		isSlow := slowest >= StallTime && MayStall(err) && !p.Memory.HasTimedOut()
 		p.hasStalled = p.hasStalled || isSlow
-	}
-}
-
-// NoteFailure records that a command has failed through no fault of its own; see refusal.
-func (p *Pipeline[R]) NoteFailure(err error) {
-	if p.executor.KeepsOrder() {
-		p.refusal.begin(err)
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend/tcp"
 	"kvd/lsm/budget"
 	"kvd/lsm/kv"
+	"kvd/replication/access"
 	"kvd/replication/client"
 )
 
@@ -76,4 +77,28 @@ func (r *refusal) endAt(offset int64) {
 	if r.isComplete && offset >= r.until {
 		*r = refusal{}
 	}
+}
+
+// NoteFailure records that a command has failed through no fault of its own; see refusal.
+func (p *Pipeline[R]) NoteFailure(err error) {
+	if p.executor.KeepsOrder() {
+		p.refusal.begin(err)
+	}
+}
+
+// NoteDenial counts a command that was not authorized. If the node only cannot tell at the moment,
+// that is a failure.
+func (p *Pipeline[R]) NoteDenial(err error) {
+	p.caller.CountDenied(err)
+	if errors.Is(err, access.ErrStale) {
+		p.NoteFailure(err)
+	}
+}
+
+// RefuseDeletes returns an error if a command that deletes keys outside a Batch must not run.
+func (p *Pipeline[R]) RefuseDeletes() error {
+	if p.hasStalled || p.refusal.err == ErrStalled {
+		return ErrStalled
+	}
+	return nil
 }

@@ -1,5 +1,7 @@
 package frontend
 
+import "kvd/cmd/kvd/internal/frontend/tcp"
+
 // Stride is what the steps of a connection have learned about how much the next one should take.
 type Stride struct {
 	// Width is the number of commands or keys whose values are expected to fit in memory.
@@ -22,13 +24,28 @@ type Stride struct {
 	// PrefersLongSteps means that the last step has written, and that commands like its own cost
 	// less the more of them a step has.
 	PrefersLongSteps bool
+
+	shortSteps int // the last steps, as far as they had few commands
 }
 
 // advance records that n commands are complete.
 func (s *Stride) advance(n int) {
 	s.HasReplies = s.HasReplies || n > 0
+	if s.shortSteps++; n >= MaxTogether {
+		s.shortSteps = 0
+	}
 	s.WithoutSnapshot = max(s.WithoutSnapshot-n, 0)
 	s.WithoutTxn = max(s.WithoutTxn-n, 0)
+}
+
+// maxBatch returns how many commands the next step is offered. A front end may visit all of them,
+// which would take quadratic time in a bulk load whose steps are short.
+func (s *Stride) maxBatch() int {
+	const maxShortSteps = 8
+	if s.shortSteps > maxShortSteps {
+		return MaxPipeline
+	}
+	return tcp.MaxBulkCommands
 }
 
 // atNextPipeline keeps a narrow width, because more large values are likely.

@@ -50,6 +50,8 @@ type TxnOptions struct {
 	// IsKeyOfCommand means that the transaction is one key of a command with several. An unordered
 	// pipeline processes those in any order, even if they have the same hash tag.
 	IsKeyOfCommand bool
+	// IsUnordered lets any pipeline do so, because the command only deletes its keys.
+	IsUnordered bool
 	// IsSlow means that the transaction has proved too slow to block other writes while it runs.
 	IsSlow bool
 	// IsLinearizable means that all keys that are read must be linearizable.

@@ -96,6 +96,43 @@ func TestWritesBehindAFailedCommandAreRefused(t *testing.T) {
 	})
 }
 
+// Above 1,000 keys, a cluster flushes without a write for each key.
+func TestFlushDoesNotFollowAFailedWrite(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p := failWritesOf(t, &fault{err: errLateInDoubt})
+		conn := p.dial(viaRedis)
+		conn.expectPipeline(t, series(1500, "SET key:# 1 => OK")...)
+		conn.expectPipeline(t, "SET bad 1 => ERR outcome unknown", "FLUSHDB => TRYAGAIN", "FLUSHALL => TRYAGAIN")
+		p.dial(viaMemcached).expectPipeline(t, "set bad 1 => SERVER_ERROR outcome", "flush_all => SERVER_ERROR not")
+		conn.expect(t, "DBSIZE => 1500")
+	})
+}
+
+func TestStandalonePutsShareSyncsWithoutTransactions(t *testing.T) {
+	t.Parallel()
+	var writes atomic.Int64
+	o := standaloneIn(t, "lww")
+	store := o.Store
+	o.Store = startHook{store, func(requests []*frontend.Request) {
+		writes.Add(1)
+		store.Start(requests)
+	}}
+	f := startFrontEnds(t, o)
+	defer f.close()
+	conn := f.dial(viaRedis)
+	conn.expectPipeline(t, slices.Concat(series(1000, "SET a# v# => OK"), series(1000, "SET b# v# EX 100 => OK"),
+		[]string{"SET c 1 => OK", "SET d 1 => OK", "SET c 2 => OK", "SET e 1 PXAT 1 => OK"})...)
+	if n := writes.Load(); n > 10 {
+		t.Errorf("%d puts ran by themselves", n)
+	}
+	conn.expect(t, "DBSIZE => 2002", "GET c => 2", "TTL a1000 => -1", "GET b1 => v1")
+	if ttl := number(conn.call("TTL b1").text); ttl < 1 || ttl > 100 {
+		t.Errorf("the TTL is %d", ttl)
+	}
+	conn.expectPipeline(t, series(1000, "GET a# => v#")...)
+}
+
 func TestWriteThatArrivesDuringAFailingCommandIsRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

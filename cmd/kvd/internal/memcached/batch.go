@@ -92,7 +92,7 @@ func (b *batch) KeepFirst() bool {
 
 func (b *batch) OnlyDeletes() bool {
 	return !slices.ContainsFunc(b.reqs, func(q request) bool {
-		return q.writes() && q.verb != verbDelete
+		return q.writes() && q.verb != verbDelete && q.verb != verbTouch
 	})
 }
 

@@ -60,6 +60,7 @@ func (b *batch) Command(i int) frontend.Command {
 	p.meter.Reservation = b.meter.Reservation
 	c := p.command()
 	c.Options.IsKeyOfCommand = isMultiKey
+	c.Options.IsUnordered = isMultiKey && q.verb == verbDelete
 	return c
 }
 

@@ -110,6 +110,10 @@ func flushAll(s *session, q *request) (*reply, error) {
 	}
 
 	const scanTime, batchKeys = 10 * time.Minute, 1000
+	if err := s.RefuseDeletes(); err != nil {
+		return nil, err
+	}
+
 	d := s.server
 	ctx, cancel := context.WithTimeout(d.Context, scanTime)
 	defer cancel()
@@ -153,6 +157,9 @@ func flushAll(s *session, q *request) (*reply, error) {
 	}
 	if err == nil && len(keys) > 0 {
 		err = wipe()
+	}
+	if err != nil {
+		s.NoteFailure(err)
 	}
 	if err != nil && hasBegun {
 		err = fmt.Errorf("%w: flush_all may have deleted only some keys, repeat it: %v",

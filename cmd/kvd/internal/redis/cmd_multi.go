@@ -156,6 +156,7 @@ func (s *session) keep(size int) error {
 	}
 	more := max(size-s.kept, keptStep)
 	if err := s.Account.Extend(s.Context, int64(s.kept), int64(more)); err != nil {
+		s.NoteFailure(err)
 		return err
 	}
 	s.kept += more
@@ -186,7 +187,7 @@ func exec(s *session, _ request) error {
 		return errAborted
 	}
 	if err := s.authorizeTransaction(&m); err != nil {
-		s.caller.CountDenied(err)
+		s.NoteDenial(err)
 		return abortedBy(err)
 	}
 	if m.hasFailedWatch {

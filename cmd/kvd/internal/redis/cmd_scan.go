@@ -265,6 +265,9 @@ func flushKeys(s *session, r request) error {
 	if !isFlushSyntax(r.args[1:]) {
 		return errSyntax
 	}
+	if err := s.RefuseDeletes(); err != nil {
+		return err
+	}
 
 	batchKeys := 1000
 	hasBegun := false // some keys may have been deleted
@@ -305,6 +308,7 @@ func flushKeys(s *session, r request) error {
 			hasBegun = true
 			err = s.deleteSilently(keys)
 		}
+		s.noteFailure(err)
 		if err != nil && hasBegun { // the cause alone might read as "not executed"
 			return refuse("ERR outcome unknown: %s may have deleted only some keys, repeat it: %s",
 				bytes.ToUpper(r.args[0]), formatError(err))

@@ -35,7 +35,17 @@ var scripts = script.NewEngine(script.DefaultLimits)
 func LimitScripts(m *budget.Memory) { scripts.SetMaxBytes(cacheBytes(m.Limit())) }
 
 // cacheScript makes a script available to EVALSHA on the node of the connection.
-func cacheScript(r *request) { _, _ = scripts.Add(r.args[1]) } // eval reports the error
+func cacheScript(r *request) {
+	_, _ = scripts.Add(r.args[1]) // eval reports the error
+	r.command = prepared(r.command)
+}
+
+// prepared returns c without its function prepare, which each step of a pipeline would call again.
+func prepared(c *command) *command {
+	plain := *c
+	plain.prepare = nil
+	return &plain
+}
 
 // resolveHash returns the prepare function of EVALSHA or EVALSHA_RO. The command may run on another
 // node, which has its own cache. The function therefore replaces the request by the named command
@@ -47,7 +57,7 @@ func resolveHash(name string) func(r *request) {
 			args := slices.Clone(r.args)
 			args[0] = []byte(name)
 			args[1] = s.Text
-			*r = request{commands[name], args}
+			*r = request{prepared(commands[name]), args}
 		}
 	}
 }

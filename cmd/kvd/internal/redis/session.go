@@ -160,6 +160,13 @@ func (s *session) ReportReadError(err error) {
 // IsBatched is true outside MULTI for a command that runs in a transaction; see command.on.
 func (s *session) IsBatched(r *request) bool { return r.on != nil && !s.multi.isOpen }
 
+// noteFailure is NoteFailure for any error of a command outside a batch.
+func (s *session) noteFailure(err error) {
+	if isStoreFailure(err) {
+		s.NoteFailure(err)
+	}
+}
+
 func (s *session) Deny(_ []request, refusal error) error {
 	s.server.commands.Add(1)
 	s.Error(formatError(refusal))
@@ -229,7 +236,7 @@ func (s *session) executeOne(r *request) {
 	err := s.authorize(r)
 	switch {
 	case err != nil:
-		s.caller.CountDenied(err)
+		s.NoteDenial(err)
 		s.audit(r, err)
 		err = s.multi.deny(r, err)
 	case s.multi.isOpen && r.flags&unqueued == 0:
