@@ -35,12 +35,13 @@
 // # Values
 //
 // A value identifies its key and version, so that a reader can detect a corrupt, stale or
-// misplaced value. It has a 20-byte big-endian header. The body consists of pieces of at most 100
-// bytes, in each of which the second half repeats the first. The last piece may be truncated.
+// misplaced value. It has a 20-byte big-endian header, and a body in a ValueFormat. A HalfRandom
+// body consists of pieces of at most 100 bytes, in each of which the second half repeats the first.
+// The last piece may be truncated. A JSON body is one valid document.
 //
 //	number 8 | version 8 | crc32c over all the other bytes 4 | body
 //
-// This is the 28-byte value of loaded key 1, version 7, seed 1 (the body starts at byte 20):
+// This is the 28-byte HalfRandom value of loaded key 1, version 7, seed 1 (body from byte 20):
 //
 //	00000000000000100000000000000007 9193bde3 0462845c0462845c
 //

@@ -2,6 +2,7 @@ package bench_test
 
 import (
 	"errors"
+	"flag"
 	"fmt"
 	"math"
 	"testing"
@@ -9,6 +10,12 @@ import (
 	"kvd/bench"
 	"kvd/lsm"
 )
+
+var valueFormat bench.ValueFormat
+
+func init() {
+	flag.Var(&valueFormat, "value-format", "values that the engine stores: half-random or json")
+}
 
 // engine is the storage engine as a target.
 type engine struct {
@@ -57,6 +64,7 @@ func openEngine(tb testing.TB, o lsm.Options) *lsm.DB {
 
 func mustRun(tb testing.TB, db *lsm.DB, d lsm.Durability, s bench.Spec) *bench.Result {
 	tb.Helper()
+	s.ValueFormat = valueFormat
 	r, err := bench.Run(tb.Context(), engine{db, d}, s)
 	if err != nil {
 		tb.Fatal(err)
@@ -109,7 +117,8 @@ func TestEngineResultsDoNotDependOnOptions(t *testing.T) {
 }
 
 // BenchmarkEngine runs each workload on the operating system's file system. One operation is one
-// operation of the workload; fills start from an empty database.
+// operation of the workload; fills start from an empty database. The flag -value-format selects the
+// values.
 func BenchmarkEngine(b *testing.B) {
 	const keys = 50_000
 	write := func(name string, d lsm.Durability, workers int) {
@@ -182,7 +191,7 @@ func ingestPairs(b *testing.B, db *lsm.DB, keys uint64) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	values := bench.NewValues(100, 0)
+	values := bench.NewValues(valueFormat, 100, 0)
 
 	build := func(w lsm.IngestWriter) error {
 		var key, value []byte

@@ -1,5 +1,7 @@
 package bench
 
+import "encoding/json"
+
 // loadProbes is the number of keys that Loaded samples.
 const loadProbes = 64
 
@@ -50,4 +52,19 @@ func Loaded(t Target, s Spec) (bool, error) {
 		s.Ledger.present(newest)
 	}
 	return true, nil
+}
+
+// HasOtherFormat reports whether the value of the first loaded key is not in s.ValueFormat. The
+// rates of reads then belong to another format than the result states. It reports false if the
+// value cannot be read, or is too short to tell.
+func HasOtherFormat(t Target, s Spec) bool {
+	space, err := NewKeyspace(s.Keys, orDefault(s.KeyBytes, DefaultKeyBytes), s.Seed)
+	if err != nil {
+		return false
+	}
+	value, found, err := t.Get(nil, space.AppendKey(nil, space.Loaded(0)))
+	if err != nil || !found || len(value) < ValueHeaderBytes+minObjectBytes {
+		return false
+	}
+	return json.Valid(value[ValueHeaderBytes:]) != (s.ValueFormat == JSON)
 }

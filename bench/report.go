@@ -206,5 +206,9 @@ func (r *Result) data() string {
 	if r.KeyPrefix != "" {
 		keys += " after " + r.KeyPrefix
 	}
-	return fmt.Sprintf("%s, values of %d B", keys, r.ValueBytes)
+	values := "values"
+	if r.ValueFormat == JSON.String() {
+		values = "JSON values"
+	}
+	return fmt.Sprintf("%s, %s of %d B", keys, values, r.ValueBytes)
 }

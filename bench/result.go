@@ -28,6 +28,8 @@ type Result struct {
 	Seed       uint64  `json:"seed"`
 	Verified   bool    `json:"verified"` // every read was checked against Spec.Ledger
 
+	ValueFormat string `json:"value_format,omitempty"`
+
 	// The caller of Run sets these. KeyBytes does not count the prefix that the target adds.
 	Cluster   *Cluster `json:"cluster,omitempty"`
 	KeyPrefix string   `json:"key_prefix,omitempty"`
@@ -158,7 +160,7 @@ func (r *runner) result() *Result {
 		Keys: s.Keys, KeyBytes: s.KeyBytes, ValueBytes: s.ValueBytes, Workers: s.Workers,
 		Rate: s.Rate, WarmupSecs: s.Warmup.Seconds(), Seed: s.Seed, Verified: s.Ledger != nil,
 		Started: r.base.UTC().Truncate(time.Second), Seconds: r.elapsed.Seconds(),
-		SettledSecs: r.settled.Seconds(), Unstarted: r.late,
+		SettledSecs: r.settled.Seconds(), Unstarted: r.late, ValueFormat: s.ValueFormat.String(),
 		ClientBusy: r.usage.busy(), ClientLag: micros(int64(r.usage.wait(0.99))),
 	}
 

@@ -117,7 +117,7 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 	}
 
 	r := &runner{target: t, spec: s, load: load, space: space, sleep: sleep,
-		values: NewValues(s.ValueBytes, s.Seed)}
+		values: NewValues(s.ValueFormat, s.ValueBytes, s.Seed)}
 	r.front.start(s.Keys)
 	isSingleThreaded := s.Workers == 1 && !load.Writer
 	dependsOnTime := s.Duration != 0 || s.Warmup != 0 || s.Rate != 0

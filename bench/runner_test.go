@@ -247,9 +247,9 @@ func TestVerifyFindsEachFault(t *testing.T) {
 	const keys = 50
 	space, _ := NewKeyspace(keys, 16, 0)
 	victim := space.AppendKey(nil, space.Loaded(17))
-	other := NewValues(100, 0).Append(nil, space.Loaded(18), 1)
-	old := NewValues(100, 0).Append(nil, space.Loaded(17), 1<<32|1)
-	future := NewValues(100, 0).Append(nil, space.Loaded(17), 1<<32|1000)
+	other := NewValues(HalfRandom, 100, 0).Append(nil, space.Loaded(18), 1)
+	old := NewValues(HalfRandom, 100, 0).Append(nil, space.Loaded(17), 1<<32|1)
+	future := NewValues(HalfRandom, 100, 0).Append(nil, space.Loaded(17), 1<<32|1000)
 	swap := func(with []byte) func(key, value []byte) []byte {
 		return func(key, value []byte) []byte {
 			if string(key) == string(victim) {
@@ -290,7 +290,7 @@ func TestVerifyFindsEachFault(t *testing.T) {
 		}
 		if c.load == "readmissing" {
 			n := space.Missing(3)
-			_ = f.Put(space.AppendKey(nil, n), NewValues(100, 0).Append(nil, n, 1))
+			_ = f.Put(space.AppendKey(nil, n), NewValues(HalfRandom, 100, 0).Append(nil, n, 1))
 		}
 		r, err := Run(t.Context(), f, Spec{
 			Workload: c.load, Keys: keys, Ops: 100_000, Ledger: ledger,

@@ -29,6 +29,8 @@ type Spec struct {
 	Stream     uint32  // runs that differ only in Stream make independent random choices
 	Ledger     *Ledger // if not nil, every read is verified against it
 
+	ValueFormat ValueFormat // of the values that the run writes
+
 	Target     string // name of the store in the report
 	Durability string // name of the durability class in the report
 	Remote     bool   // the store runs in another process

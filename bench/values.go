@@ -2,18 +2,20 @@ package bench
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"hash/crc32"
 	"math/rand/v2"
+	"slices"
 )
 
 // ValueHeaderBytes is the size of a value's header: key number, version and checksum. Shorter
 // values cannot be verified.
 const ValueHeaderBytes = 20
 
-// pieceBytes is the maximum size of the pieces that make up a value's body. A piece is random bytes
-// followed by a copy of them, so it compresses to half, as in db_bench. In longer pieces, a
-// compressor that has started to skip incompressible input would miss the copy.
+// pieceBytes is the maximum size of the pieces that make up a HalfRandom body. A piece is random
+// bytes followed by a copy of them, so it compresses to half, as in db_bench. In longer pieces,
+// a compressor that has started to skip incompressible input would miss the copy.
 const pieceBytes = 100
 
 // poolPieces is the number of pieces in the pool. Each body is a run of consecutive pieces. The
@@ -23,23 +25,57 @@ const poolPieces = 5000
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Values generates values. It is immutable and safe for concurrent use.
-type Values struct {
-	bytes int
-	piece int // size of each piece in pool
-	pool  []byte
+// ValueFormat selects the body of a value. Both formats compress to about half with Snappy. A
+// pointer to it is a command-line flag.
+type ValueFormat int
+
+// The formats of a body.
+const (
+	HalfRandom ValueFormat = iota // random bytes and copies of them, which decompress very fast
+	JSON                          // one JSON document
+)
+
+var formatNames = [...]string{HalfRandom: "half-random", JSON: "json"}
+
+func (f ValueFormat) String() string { return formatNames[f] }
+
+// Type names the flag's argument in a help text.
+func (f ValueFormat) Type() string { return "format" }
+
+// Set selects the format with the given name.
+func (f *ValueFormat) Set(name string) error {
+	i := slices.Index(formatNames[:], name)
+	if i < 0 {
+		return errors.New("must be half-random or json")
+	}
+	*f = ValueFormat(i)
+	return nil
 }
 
-// NewValues returns a generator for values of the given size.
-func NewValues(valueBytes int, seed uint64) *Values {
+// Values generates values. It is immutable and safe for concurrent use.
+type Values struct {
+	bytes  int
+	pool   []byte
+	starts uint64 // number of positions in pool at which a body can start
+	stride int    // distance between those positions
+}
+
+// NewValues returns a generator for values of the given format and size.
+func NewValues(format ValueFormat, valueBytes int, seed uint64) *Values {
 	v := &Values{bytes: valueBytes}
 	body := v.bodyBytes()
-	pieces := max((body+pieceBytes-1)/pieceBytes, 1) // of equal length
-	v.piece = max(body/pieces, 2) &^ 1
 	r := rand.New(rand.NewPCG(seed, 0x76616c756573))
-	for len(v.pool) < poolPieces*v.piece+valueBytes {
+	if format == JSON {
+		pool, documents := jsonPool(r, body)
+		v.pool, v.starts, v.stride = pool, uint64(documents), body
+		return v
+	}
+
+	pieces := max((body+pieceBytes-1)/pieceBytes, 1) // of equal length
+	v.starts, v.stride = poolPieces, max(body/pieces, 2)&^1
+	for len(v.pool) < poolPieces*v.stride+valueBytes {
 		start := len(v.pool)
-		for range v.piece / 2 {
+		for range v.stride / 2 {
 			v.pool = append(v.pool, byte(r.Uint32()))
 		}
 		v.pool = append(v.pool, v.pool[start:]...)
@@ -64,7 +100,7 @@ func (v *Values) Append(dst []byte, n Number, version uint64) []byte {
 		dst = binary.BigEndian.AppendUint64(dst, version)
 		dst = append(dst, 0, 0, 0, 0)
 	}
-	at := int(mix(uint64(n)^mix(version))%poolPieces) * v.piece
+	at := int(mix(uint64(n)^mix(version))%v.starts) * v.stride
 	dst = append(dst, v.pool[at:at+v.bodyBytes()]...)
 	if v.bytes >= ValueHeaderBytes {
 		value := dst[start:]

@@ -12,7 +12,7 @@ import (
 // The worked example of the package comment.
 func TestValueGolden(t *testing.T) {
 	s, _ := NewKeyspace(10, 16, 1)
-	got := hex.EncodeToString(NewValues(28, 1).Append(nil, s.Loaded(1), 7))
+	got := hex.EncodeToString(NewValues(HalfRandom, 28, 1).Append(nil, s.Loaded(1), 7))
 	const want = "0000000000000010" + "0000000000000007" + "9193bde3" + "0462845c0462845c"
 	if got != want {
 		t.Errorf("value is\n%s, want\n%s", got, want)
@@ -20,8 +20,14 @@ func TestValueGolden(t *testing.T) {
 }
 
 func TestValuesVerify(t *testing.T) {
+	for _, format := range []ValueFormat{HalfRandom, JSON} {
+		t.Run(format.String(), func(t *testing.T) { testValuesVerify(t, format) })
+	}
+}
+
+func testValuesVerify(t *testing.T, format ValueFormat) {
 	for _, size := range []int{ValueHeaderBytes, 21, 100, 101, 600} {
-		v := NewValues(size, 5)
+		v := NewValues(format, size, 5)
 		value := v.Append([]byte("before"), 0x30, 9)[len("before"):]
 		if len(value) != size {
 			t.Fatalf("value of %d bytes has %d", size, len(value))
@@ -54,7 +60,7 @@ func TestValuesVerify(t *testing.T) {
 
 func TestValuesCompressToHalf(t *testing.T) {
 	for _, size := range []int{100, 150, 170, 1000, 8000} {
-		v := NewValues(size, 1)
+		v := NewValues(HalfRandom, size, 1)
 		var plain []byte
 		for n := range Number(100) {
 			plain = v.Append(plain, n*16, 1)
@@ -72,13 +78,13 @@ func TestValuesCompressToHalf(t *testing.T) {
 }
 
 func TestValuesDiffer(t *testing.T) {
-	v := NewValues(100, 1)
+	v := NewValues(HalfRandom, 100, 1)
 	first := v.Append(nil, 16, 1)
-	if !bytes.Equal(first, NewValues(100, 1).Append(nil, 16, 1)) {
+	if !bytes.Equal(first, NewValues(HalfRandom, 100, 1).Append(nil, 16, 1)) {
 		t.Error("same seed, key and version give another value")
 	}
 	for _, other := range [][]byte{
-		v.Append(nil, 16, 2), v.Append(nil, 32, 1), NewValues(100, 2).Append(nil, 16, 1),
+		v.Append(nil, 16, 2), v.Append(nil, 32, 1), NewValues(HalfRandom, 100, 2).Append(nil, 16, 1),
 	} {
 		if bytes.Equal(first[ValueHeaderBytes:], other[ValueHeaderBytes:]) {
 			t.Error("another seed, key or version gives the same body")
@@ -116,7 +122,7 @@ func TestLedger(t *testing.T) {
 }
 
 func BenchmarkValue(b *testing.B) {
-	v := NewValues(100, 1)
+	v := NewValues(HalfRandom, 100, 1)
 	buf := make([]byte, 0, 100)
 	b.SetBytes(100)
 	for i := 0; b.Loop(); i++ {

@@ -85,7 +85,7 @@ func TestVerifyFindsStaleValuesInScans(t *testing.T) {
 	const keys = 50
 	space, _ := NewKeyspace(keys, 16, 0)
 	victim := string(space.AppendKey(nil, space.Loaded(17)))
-	old := NewValues(100, 0).Append(nil, space.Loaded(17), 1<<32|1)
+	old := NewValues(HalfRandom, 100, 0).Append(nil, space.Loaded(17), 1<<32|1)
 	for _, name := range []string{"scan", "fullscan"} {
 		ledger := NewLedger(keys, 1)
 		f := loaded(t, keys, ledger)

@@ -6,8 +6,9 @@
 //	kvbench ycsb-a --rate 20000 --duration 1m --verify
 //
 // Workloads run one after another on the same keys. A workload that reads first loads the keys if
-// they do not exist. Stored values of another size cause a warning, and so does a flag that has no
-// effect on the target or the workloads. Progress goes to stderr and results go to stdout.
+// they do not exist. Stored values of another size or format cause a warning, and so does a flag
+// that has no effect on the target or the workloads. Progress goes to stderr and results go to
+// stdout.
 //
 // The workload transfer resets the balances of its accounts first, and fails if their total has
 // changed afterwards.

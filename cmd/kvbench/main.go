@@ -54,6 +54,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		Example: `  kvbench fillrandom readrandom --target embedded:/tmp/db --durability nosync
   kvbench ping readrandom ycsb-a --workers 64 --html report.html
   kvbench ycsb-a --target 'kvd://n1,n2?tls=/etc/kvd/tls' --value-size 1k
+  kvbench fillrandom scan --target embedded:/tmp/db --value-format json
   kvbench ycsb-a --rate 20000 --duration 1m --verify`,
 		Version:       release.Version(),
 		ValidArgs:     strings.Fields(bench.WorkloadNames()),

@@ -39,6 +39,7 @@ func TestUsageErrors(t *testing.T) {
 		{"readrandom --keys 1.5", "must be a whole number"},
 		{"readrandom --keys 1G --key-size 8", "out of range"},
 		{"readrandom --value-size 9000000", "0 to 8388608"},
+		{"readrandom --value-format xml", "must be half-random or json"},
 		{"readrandom --workers 0", "at least 1"},
 		{"readrandom --verify --value-size 10", "at least 20 bytes"},
 		{"readrandom --target embedded:~/db", "~/db: ~ is not expanded"},
@@ -61,6 +62,26 @@ func TestHelpListsWorkloads(t *testing.T) {
 	for _, w := range bench.Workloads() {
 		if !strings.Contains(stdout, w.Name) || !strings.Contains(stdout, w.About) {
 			t.Errorf("help lacks %s", w.Name)
+		}
+	}
+}
+
+func TestValuesOfAnotherFormatAreNoticed(t *testing.T) {
+	target := "--target=embedded:" + t.TempDir()
+	for _, c := range []struct {
+		args          string
+		isJSON, warns bool
+	}{
+		{"readrandom --value-format json", true, false}, // loads the keys
+		{"readrandom", false, true},
+		{"fillrandom scan", false, false},
+		{"scan --value-format json", true, true},
+	} {
+		args := strings.Fields(c.args + " --keys 100 --ops 100 --durability nosync --verify")
+		code, stdout, stderr := kvbench(t, append(args, target)...)
+		if code != exitDone || strings.Contains(stdout, "JSON values") != c.isJSON ||
+			strings.Contains(stdout, "the stored values are not") != c.warns {
+			t.Errorf("kvbench %s: exit %d, %s%s", c.args, code, stdout, stderr)
 		}
 	}
 }
@@ -202,7 +223,7 @@ func TestSecondSessionVerifies(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	present := recorder{space: space, values: bench.NewValues(100, 1), db: db}
+	present := recorder{space: space, values: bench.NewValues(bench.HalfRandom, 100, 1), db: db}
 	s := bench.Spec{Workload: "readrandom", Keys: 100_000, Seed: 1}
 	if there, err := bench.Loaded(&present, s); !there || err != nil {
 		t.Fatal(there, err)

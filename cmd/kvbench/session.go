@@ -107,10 +107,12 @@ func measure(ctx context.Context, s *settings, names []string, stdout, stderr io
 func (m *session) workload(ctx context.Context, name string) error {
 	spec := m.spec(name)
 	w, _ := bench.WorkloadByName(name)
+	hasOtherFormat := false
 	if w.NeedsData && !m.noLoad {
 		if err := m.load(ctx, spec); err != nil {
 			return err
 		}
+		hasOtherFormat = bench.HasOtherFormat(m.store, spec)
 	}
 	if w.Transfers() {
 		if err := m.openAccounts(ctx, spec); err != nil {
@@ -133,6 +135,10 @@ func (m *session) workload(ctx context.Context, name string) error {
 		} else if m.store.remote() {
 			result.KeyPrefix = keyPrefix
 		}
+		if hasOtherFormat {
+			result.Warnings = append(result.Warnings, fmt.Sprintf("the stored values are not in "+
+				"the format %s; run fillrandom to store values of this format", m.format))
+		}
 		result.Warnings = append(result.Warnings, m.warnings...)
 		m.report.Results = append(m.report.Results, result)
 	}
@@ -149,8 +155,8 @@ func (m *session) spec(name string) bench.Spec {
 	valueBytes := cmp.Or(m.valueBytes, -1)
 	spec := bench.Spec{
 		Workload: name, Keys: uint64(m.keys), KeyBytes: m.keyBytes, ValueBytes: valueBytes,
-		Workers: m.workers, Duration: m.duration, Ops: uint64(m.ops), Rate: m.rate,
-		Warmup: m.warmup, ReadRatio: ratio, ScanKeys: m.scanKeys, Seed: m.seed,
+		ValueFormat: m.format, Workers: m.workers, Duration: m.duration, Ops: uint64(m.ops),
+		Rate: m.rate, Warmup: m.warmup, ReadRatio: ratio, ScanKeys: m.scanKeys, Seed: m.seed,
 		Ledger: m.ledger, Target: m.target, Durability: m.durability.String(),
 		Remote: m.store.remote(), Unordered: m.isCluster(), Progress: m.progress.interval,
 		// A workload that repeated the choices of an earlier one would find its keys in the cache.

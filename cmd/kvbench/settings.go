@@ -24,6 +24,7 @@ type settings struct {
 	keys, ops  countFlag
 	keyBytes   int
 	valueBytes int
+	format     bench.ValueFormat
 	workers    int
 	duration   time.Duration
 	warmup     time.Duration
@@ -64,6 +65,8 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	f.Var((*sizeFlag)(&s.keyBytes), "key-size", "bytes per key, not counting its prefix on a node")
 	f.Var((*sizeFlag)(&s.valueBytes), "value-size",
 		"bytes per value, such as 100, 1k (1,000) or 1KiB (1,024)")
+	f.Var(&s.format, "value-format", "content of a value after its 20-byte header: half-random "+
+		"or json; both compress to about half, but json takes longer to decompress")
 
 	f.IntVar(&s.workers, "workers", 16, "number of concurrent operations")
 	f.DurationVar(&s.duration, "duration", 0,
