@@ -2,6 +2,7 @@ package main
 
 import (
 	"os"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -23,6 +24,16 @@ func TestImageIsCurrent(t *testing.T) {
 		}
 		if image != readFile(t, c.path) {
 			t.Errorf("%s is out of date; run: go run ./bench/chart", c.path)
+		}
+	}
+}
+
+// A selection of rows could hide those in which kvd is slower.
+func TestChartOfDefaultOptionsShowsEveryRow(t *testing.T) {
+	c := charts[1]
+	for _, cells := range tableRows(readFile(t, pagePath), c.heading)[1:] {
+		if !slices.ContainsFunc(c.panels, func(p panel) bool { return p.row == cells[0] }) {
+			t.Errorf("%s lacks the row %q", c.path, cells[0])
 		}
 	}
 }

@@ -54,7 +54,7 @@ func newData(c config) (*data, error) {
 	return &data{
 		keys:       uint64(c.Keys),
 		space:      space,
-		values:     bench.NewValues(c.ValueBytes, c.Seed),
+		values:     bench.NewValues(c.valueFormat(), c.ValueBytes, c.Seed),
 		zipf:       bench.NewZipf(uint64(c.Keys), bench.ZipfTheta),
 		second:     bench.NewPermutation(uint64(c.Keys), c.Seed+1),
 		seed:       c.Seed,

@@ -73,7 +73,7 @@ func parse(args []string) (plan, error) {
 	f.BoolVar(&p.Paged, "paged", false,
 		"run only the larger-than-memory reads, with filters and indexes within --cache")
 	f.BoolVar(&p.Defaults, "defaults", false,
-		"run only the bulk rows, with the default options of each engine")
+		"run only the bulk rows, with JSON values and the default options of each engine")
 	f.Int64Var(&limitMB, "limit", 0, "memory of each engine with its page cache, MiB (0: any)")
 	f.DurationVar(&p.Sustain, "sustain", 10*time.Minute, "duration of the row large-overwrite")
 	f.Int64Var(&dataMB, "data", 4096, "uncompressed data of the sustained and raftlog rows, MiB")

@@ -37,6 +37,15 @@ type config struct {
 	RocksDBOptions string
 }
 
+// valueFormat returns JSON for the rows with default options. Their reads miss the block cache, so
+// the time that a block takes to decompress must be that of an application's data.
+func (c *config) valueFormat() bench.ValueFormat {
+	if c.Defaults {
+		return bench.JSON
+	}
+	return bench.HalfRandom
+}
+
 // session runs one engine for one round, in its own process.
 //
 // Its stages write values with a version, which is 1 for a load, and read them with the range of
