@@ -60,27 +60,30 @@ func (h *hotTags) noteConflict(key []byte) {
 }
 
 // useInStep counts a transaction of a pipeline, and returns those of its keys that are used often
-// or are contended. If there are any, it adds the key previous while that is hot too.
-func (h *hotTags) useInStep(keys [][]byte, previous []byte) (hot [][]byte, isContended bool) {
+// or are contended.
+func (h *hotTags) useInStep(keys [][]byte) (hot [][]byte, isContended bool) {
 	now := time.Now()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	isHot := func(s *hotSlot, hash uint64) bool {
-		return s.hash == hash && (s.count >= minHotCount || now.Before(s.contendedUntil))
-	}
-
 	for _, key := range keys {
 		s, hash := h.slotOf(key)
-		isMarked := s.use(hash, len(keys), now)
-		if isHot(s, hash) {
+		if isMarked := s.use(hash, len(keys), now); s.isHot(hash, now) {
 			hot = append(hot, key)
 			isContended = isContended || isMarked
 		}
 	}
-	if len(hot) > 0 && previous != nil && isHot(h.slotOf(previous)) {
-		hot = append(hot, previous)
-	}
 	return hot, isContended
+}
+
+func (h *hotTags) isHot(key []byte) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	s, hash := h.slotOf(key)
+	return s.isHot(hash, time.Now())
+}
+
+func (s *hotSlot) isHot(hash uint64, now time.Time) bool {
+	return s.hash == hash && (s.count >= minHotCount || now.Before(s.contendedUntil))
 }
 
 // use counts a transaction on keys, and returns the best home among them: the most used of those

@@ -105,18 +105,24 @@ func (r *runner) releaseHolds() {
 
 // runInQueue executes a command in the queue for the hash tag of key.
 func (x *Executor) runInQueue(ctx context.Context, c *frontend.Command, key []byte) error {
-	routed := *c
-	routed.Keys = slices.Concat([][]byte{key}, c.Keys)
-	j := jobOf(&routed, true)
-	err := x.runAtomic(ctx, &routed, j)
+	routed := inQueueOf(c, key)
+	j := jobOf(routed, true)
+	err := x.runAtomic(ctx, routed, j)
 	if frontend.IsTooLarge(err) && j.ignoresValues { // a leader keeps the values
 		return x.runHere(ctx, j)
 	}
 	return err
 }
 
-// moveContender returns a script to its sender if it has met a conflict on an undeclared key of
-// another partition, so that it joins the queue of that key. It returns the other jobs.
+// inQueueOf returns c with a further key at the beginning, which selects its queue.
+func inQueueOf(c *frontend.Command, key []byte) *frontend.Command {
+	routed := *c
+	routed.Keys = slices.Concat([][]byte{key}, c.Keys)
+	return &routed
+}
+
+// moveContender returns a job with mayMove to its sender if it has met a conflict on a key of
+// another partition, so that it can join the queue of that key. It returns the other jobs.
 func (r *runner) moveContender(batch []*job) []*job {
 	k := r.contended
 	if k == nil || !r.isForeign(k) || ring.IsCompanion(k.key) {

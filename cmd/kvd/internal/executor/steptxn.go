@@ -1,13 +1,11 @@
 package executor
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"slices"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication/ring"
 )
 
 // This file runs the first commands of an ordered pipeline as one spanning transaction, if step.go
@@ -43,8 +41,10 @@ func (g *group) planTransaction() *stepPlan {
 		g.stride.WithoutTxn = p.commands
 		return nil
 	}
-	if !g.stride.HasReplies && !g.x.turns.isFree(p.bestKeys) {
-		return nil // the first command runs at once, and the others then wait for their turn
+	// A script may half-close its connection while a transaction waits or is refused. Without a
+	// reply to send, the node could not tell that from a timeout, so one command runs first.
+	if !g.stride.HasReplies && (!g.stride.IsReused || !g.x.turns.isFree(p.bestKeys)) {
+		return nil
 	}
 	return p
 }
@@ -166,9 +166,10 @@ func (g *group) commitStep(s *outgoingSequence, p *stepPlan) (n int, _ error) {
 
 	if home != nil && !isLarge {
 		s.encode()
-		if err := x.runInQueue(g.ctx, &c, home); err != nil {
+		if err := g.runAtHome(&c, p, home); err != nil {
 			return len(s.sources), err
 		}
+		g.stride.TxnKeys = 0 // the steps of one queue have no conflicts
 		return s.done, nil
 	}
 
@@ -187,29 +188,6 @@ func (g *group) commitStep(s *outgoingSequence, p *stepPlan) (n int, _ error) {
 		return 0, errTooLongToQueue
 	}
 	return 0, errConflict
-}
-
-// chooseHome returns nil if the transaction has no hot key. Otherwise it returns the smallest hot
-// key that the connection has used, even if only in an earlier step. Connections that share some of
-// their hot keys thus agree on a queue, whereas two queues would keep aborting each other.
-func (g *group) chooseHome(p *stepPlan) (home []byte, isContended bool) {
-	keys := p.keys[:p.bestKeys]
-	hot, isContended := g.x.hot.useInStep(keys, g.stride.Home)
-	for _, key := range keys {
-		if p.isRepeated(key) {
-			hot = append(hot, key)
-		}
-	}
-	if len(hot) == 0 {
-		return nil, false
-	}
-
-	byTag := func(a, b []byte) int { return bytes.Compare(ring.Tag(a), ring.Tag(b)) }
-	home = slices.MinFunc(hot, byTag)
-	if len(home) <= frontend.MaxKeptKeyBytes && !bytes.Equal(home, g.stride.Home) {
-		g.stride.Home = bytes.Clone(home)
-	}
-	return home, isContended
 }
 
 // completeTransaction is complete for a transaction of n commands.

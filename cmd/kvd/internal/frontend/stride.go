@@ -12,20 +12,29 @@ type Stride struct {
 	// TxnKeys, unless it is 0, limits the keys of a transaction, because longer ones have met
 	// conflicts. It also outlasts a pipeline.
 	TxnKeys int
-	// Home, unless it is nil, is the hot key whose queue the last transaction has joined. It also
-	// outlasts a pipeline.
-	Home []byte
+	Home    Home // outlasts a pipeline too
 	// WithoutSnapshot and WithoutTxn are the numbers of next commands that do not share a snapshot,
 	// or a transaction across hash tags, because one has failed or would not pay.
 	WithoutSnapshot, WithoutTxn int
 	// HasReplies means that a command of the pipeline is complete. Its reply lets the node test
 	// whether the client has gone while the next step waits; see package abandon.
 	HasReplies bool
+	// IsReused means that an earlier pipeline of the connection has had key commands.
+	IsReused bool
 	// PrefersLongSteps means that the last step has written, and that commands like its own cost
 	// less the more of them a step has.
 	PrefersLongSteps bool
 
 	shortSteps int // the last steps, as far as they had few commands
+}
+
+// Home is the hot key whose queue the transactions of a connection join.
+type Home struct {
+	Key []byte // nil if there is none
+	// IsShared means that a conflict has shown that other clients write the key too.
+	IsShared bool
+	// StableSteps is the number of next transactions that do not look for a better key.
+	StableSteps int
 }
 
 // advance records that n commands are complete.
@@ -51,5 +60,5 @@ func (s *Stride) maxBatch() int {
 // atNextPipeline keeps a narrow width, because more large values are likely.
 func (s Stride) atNextPipeline() Stride {
 	return Stride{Width: min(s.Width, MaxConcurrent), SnapshotKeys: s.SnapshotKeys,
-		TxnKeys: s.TxnKeys, Home: s.Home}
+		TxnKeys: s.TxnKeys, Home: s.Home, IsReused: s.IsReused || s.HasReplies}
 }

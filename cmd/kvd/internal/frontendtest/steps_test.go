@@ -159,6 +159,7 @@ func TestDeletesFollowAWriteThatFoundTheDiskFull(t *testing.T) {
 func TestLongPipelinesShareTransactions(t *testing.T) {
 	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
 		redis, memcached := r.process(0).dial(viaRedis), r.process(0).dial(viaMemcached)
+		redis.expect(t, "GET a1 => nil") // the first command of a connection runs by itself
 		for _, c := range []struct {
 			conn      *connection
 			n         int
@@ -181,9 +182,27 @@ func TestLongPipelinesShareTransactions(t *testing.T) {
 	})
 }
 
+// Until it has a reply to send, a node cannot tell a script that half-closes from a client that has gone.
+func TestFirstCommandOfAScriptDoesNotWaitForATransaction(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p := startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
+			if call.isWrite && call.method == "Transact" {
+				time.Sleep(time.Second)
+			}
+			return nil
+		}).process(0)
+		p.dial(viaRedis).send(strings.Join(series(50, "SET k# 1\r\n"), ""))
+		time.Sleep(100 * time.Millisecond)
+		p.dial(viaRedis).expect(t, "GET k1 => 1", "GET k2 => nil")
+		time.Sleep(2 * time.Second)
+	})
+}
+
 func TestRefusedTransactionFailsNoCommand(t *testing.T) {
 	withPipelineRig(t, 1, func(t *testing.T, r *pipelineRig) {
 		conn := r.process(0).dial(viaRedis)
+		conn.expect(t, "GET n1 => nil")
 		for i, f := range []*fault{overloaded, noQuorum, {err: client.ErrTxnTooLarge}, {conflicts: true}} {
 			r.nextWrite.Store(f)
 			conn.expectPipeline(t, series(40, fmt.Sprint("INCR n# => ", i+1))...)
@@ -211,11 +230,12 @@ func TestPipelinedReadsOfLargeHashesShareRequests(t *testing.T) {
 	})
 }
 
-// Each connection carries the calls of many callers, all of which count in two global keys.
+// Each connection carries the calls of many callers, all of which count in two global keys, and in one
+// of their connection that has a smaller hash tag.
 func TestMultiplexedConnectionsShareTheCommitsOfHotKeys(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		const connections, pipelines, calls = 4, 6, 20
+		const connections, pipelines, calls = 4, 12, 20
 		var commits atomic.Int64
 		c := startCluster(t, 1, 3, func(_ int, call storeCall) *fault {
 			if call.isWrite && call.method != furtherKey {
@@ -228,7 +248,7 @@ func TestMultiplexedConnectionsShareTheCommitsOfHotKeys(t *testing.T) {
 		for i := range connections {
 			clients.Go(func() {
 				conn := c.process(i % 3).dial(viaRedis)
-				call := fmt.Sprintf("GET s%d:#; EXPIRE s%[1]d:# 100; INCR u%[1]d:#; INCR x; INCR y", i)
+				call := fmt.Sprintf("GET s%d:#; EXPIRE s%[1]d:# 100; INCR u%[1]d:#; INCR a%[1]d; INCR x; INCR y", i)
 				for range pipelines {
 					conn.expectPipeline(t, strings.Split(strings.Join(series(calls, call), "; "), "; ")...)
 				}
