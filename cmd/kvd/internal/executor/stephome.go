@@ -10,12 +10,15 @@ import (
 
 // The transactions of pipelines that share hot keys must join the same queue, because two queues
 // would keep aborting each other. Each connection therefore remembers a frontend.Home, even for the
-// steps that do not use it, and connections agree on it by the order of hash tags. The first choice
-// may be a key that only this client uses. A conflict in its queue then names a better one.
+// steps that do not use it, and connections agree on it by the order of hash tags. The smallest hot
+// key may be one that only this client uses. Lasting conflicts then name a better one.
 
-// stableSteps is for how many transactions a connection keeps its home after a conflict. Clients
-// without pipelines cause conflicts too, which no move can end.
-const stableSteps = 16
+const (
+	conflictWeight = 8
+	// lastingConflicts exceeds the conflicts that connections have until they agree on a queue.
+	lastingConflicts = 3 * conflictWeight
+	keptSteps        = 256
+)
 
 func compareTags(a, b []byte) int { return bytes.Compare(ring.Tag(a), ring.Tag(b)) }
 
@@ -31,7 +34,8 @@ func (g *group) chooseHome(p *stepPlan) (_ []byte, isContended bool) {
 
 	usesHome := home.Key != nil && p.uses[string(home.Key)].count > 0
 	if usesHome || (len(hot) > 0 && home.Key != nil && g.x.hot.isHot(home.Key)) {
-		if home.IsShared {
+		if home.KeptSteps > 0 {
+			home.KeptSteps--
 			return home.Key, isContended
 		}
 		hot = append(hot, home.Key)
@@ -41,24 +45,24 @@ func (g *group) chooseHome(p *stepPlan) (_ []byte, isContended bool) {
 	}
 
 	key := slices.MinFunc(hot, compareTags)
-	g.setHome(key, false)
+	g.setHome(key, 0)
 	return key, isContended
 }
 
-func (g *group) setHome(key []byte, isShared bool) {
-	if home := &g.stride.Home; len(key) <= frontend.MaxKeptKeyBytes {
-		if !bytes.Equal(key, home.Key) {
-			home.Key = bytes.Clone(key)
-		}
-		home.IsShared = isShared
+func (g *group) setHome(key []byte, keptSteps int) {
+	home := &g.stride.Home
+	if len(key) <= frontend.MaxKeptKeyBytes && !bytes.Equal(key, home.Key) {
+		*home = frontend.Home{Key: bytes.Clone(key), KeptSteps: keptSteps}
 	}
 }
 
 // runAtHome executes the transaction c in the queue of key.
 func (g *group) runAtHome(c *frontend.Command, p *stepPlan, key []byte) error {
 	home := &g.stride.Home
-	if home.StableSteps > 0 {
-		home.StableSteps--
+	isKept := home.KeptSteps > 0
+	home.Conflicts = max(home.Conflicts-1, 0)
+	if isKept && home.Conflicts >= lastingConflicts {
+		// No move has helped, because they come from clients without pipelines.
 		return g.x.runInQueue(g.ctx, c, key)
 	}
 
@@ -66,12 +70,15 @@ func (g *group) runAtHome(c *frontend.Command, p *stepPlan, key []byte) error {
 	j := jobOf(routed, true)
 	j.mode |= mayMove
 	j.chooseQueue = func(contended []byte) []byte {
-		isBetter := !home.IsShared || compareTags(contended, key) < 0
+		home.Conflicts = min(home.Conflicts+conflictWeight, 2*lastingConflicts)
+		isBetter := home.Conflicts >= lastingConflicts
+		if isKept {
+			isBetter = compareTags(contended, key) < 0
+		}
 		if !isBetter || (!p.isRepeated(contended) && !g.x.hot.isHot(contended)) {
-			home.StableSteps = stableSteps
 			return key
 		}
-		g.setHome(contended, true)
+		g.setHome(contended, keptSteps)
 		return contended
 	}
 	return g.x.runAtomic(g.ctx, routed, j)

@@ -31,10 +31,11 @@ type Stride struct {
 // Home is the hot key whose queue the transactions of a connection join.
 type Home struct {
 	Key []byte // nil if there is none
-	// IsShared means that a conflict has shown that other clients write the key too.
-	IsShared bool
-	// StableSteps is the number of next transactions that do not look for a better key.
-	StableSteps int
+	// Conflicts rises with each conflict in that queue, and falls slowly with each transaction.
+	Conflicts int
+	// KeptSteps, unless it is 0, means that conflicts have selected the key. It is the number of next
+	// transactions that prefer it to a smaller one.
+	KeptSteps int
 }
 
 // advance records that n commands are complete.

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/client"
 )
 
@@ -233,6 +234,7 @@ func TestPipelinedReadsOfLargeHashesShareRequests(t *testing.T) {
 // Each connection carries the calls of many callers, all of which count in two global keys, and in one
 // of their connection that has a smaller hash tag.
 func TestMultiplexedConnectionsShareTheCommitsOfHotKeys(t *testing.T) {
+	testform.Slow(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const connections, pipelines, calls = 4, 12, 20
@@ -244,22 +246,28 @@ func TestMultiplexedConnectionsShareTheCommitsOfHotKeys(t *testing.T) {
 			return nil
 		})
 
-		var clients sync.WaitGroup
+		var conns []*connection
 		for i := range connections {
-			clients.Go(func() {
-				conn := c.process(i % 3).dial(viaRedis)
-				call := fmt.Sprintf("GET s%d:#; EXPIRE s%[1]d:# 100; INCR u%[1]d:#; INCR a%[1]d; INCR x; INCR y", i)
-				for range pipelines {
-					conn.expectPipeline(t, strings.Split(strings.Join(series(calls, call), "; "), "; ")...)
-				}
-			})
+			conns = append(conns, c.process(i%3).dial(viaRedis))
 		}
-		clients.Wait()
+		for range 3 { // first the connections find their queue
+			commits.Store(0)
+			var clients sync.WaitGroup
+			for i, conn := range conns {
+				clients.Go(func() {
+					call := fmt.Sprintf("GET s%d:#; EXPIRE s%[1]d:# 100; INCR u%[1]d:#; INCR a%[1]d; INCR x; INCR y", i)
+					for range pipelines {
+						conn.expectPipeline(t, strings.Split(strings.Join(series(calls, call), "; "), "; ")...)
+					}
+				})
+			}
+			clients.Wait()
+		}
 
-		const total = connections * pipelines * calls
+		const total = 3 * connections * pipelines * calls
 		c.process(0).dial(viaRedis).expect(t, fmt.Sprintf("MGET x y => [%d %[1]d]", total),
-			fmt.Sprint("GET u0:1 => ", pipelines))
-		if n := commits.Load(); n > 2*connections*pipelines {
+			fmt.Sprint("GET u0:1 => ", 3*pipelines))
+		if n := commits.Load(); n > 3*connections*pipelines/2 {
 			t.Errorf("%d pipelines took %d commits", connections*pipelines, n)
 		}
 	})
