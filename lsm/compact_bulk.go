@@ -38,7 +38,7 @@ func (b *bulkDetector) flushedLocked(m *sstable.Meta, insertShare float64) {
 	inserted[m.Num] = uint64(insertShare * float64(m.Bytes))
 	b.inserted = inserted
 
-	// blocks approximates the number of data blocks that the flush has written.
+	// blocks approximates the number of data blocks of full size that the flush has written.
 	blocks := int64(min(m.Entries, m.RawBytes/uint64(b.db.opts.BlockBytes)))
 	lookups := b.db.cache.Lookups()
 	// Bulk writes begin below half of the number of lookups that ends them. This hysteresis keeps

@@ -56,6 +56,8 @@ type DB struct {
 	dirSync    *datadir.Syncer
 	duringView func() // lets tests act between the two loads of acquireView; otherwise nil
 
+	choosesBlockBytes bool // see prefersSmallBlocks
+
 	// These fields have their own synchronization.
 	readers    *rcu.Domain                // protects read states and cached blocks from being freed
 	state      atomic.Pointer[readState]  // nil once closed

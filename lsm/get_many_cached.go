@@ -65,8 +65,9 @@ func (g *batchGet) probe(from, to int) (resolved int) {
 	// A key without a probe, or whose block is not cached, yields no value here.
 	for i, key := range keys {
 		if value, ok := probes[i].Value(key, g.seq); ok {
-			values[i] = make([]byte, len(value))
-			copy(values[i], value)
+			own := make([]byte, len(value)) // in this form, the compiler does not clear it first
+			copy(own, value)
+			values[i] = own
 			resolved++
 		}
 	}

@@ -244,7 +244,7 @@ func TestKeysOnlyReturnsNoValues(t *testing.T) {
 	defer mustClose(t, db)
 	it, n := db.NewIter(IterOptions{KeysOnly: true}), 0
 	defer it.Close()
-	it.c.value = nil
+	it.c.copiedValue = nil
 	for it.First(); it.Valid() && it.Value() == nil; it.Next() {
 		n++
 	}
@@ -254,7 +254,7 @@ func TestKeysOnlyReturnsNoValues(t *testing.T) {
 	if n != 40 {
 		t.Fatalf("value %q after %d pairs", it.Value(), n)
 	}
-	if it.c.value != nil {
+	if it.c.value != nil || it.c.copiedValue != nil {
 		t.Fatal("backward iteration copied a value")
 	}
 }

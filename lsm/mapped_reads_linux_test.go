@@ -164,3 +164,31 @@ func TestDeletedTableIsUnmapped(t *testing.T) {
 		t.Errorf("still mapped: %q", left)
 	}
 }
+
+func TestBlocksAreSmallOnlyWhereReadsAreMapped(t *testing.T) {
+	for _, c := range []struct {
+		name    string
+		options Options
+		isSmall bool
+	}{
+		{"defaults", Options{}, true},
+		{"no mapped reads", Options{NoMappedReads: true}, false},
+		{"as on a node", Options{RejectWhenStalled: true}, false},
+		{"chosen size", Options{BlockBytes: 4096}, false},
+		{"zstd", Options{Compression: Zstd}, false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			db, _ := loadForMapping(t, c.options)
+			var blocks uint64
+			for _, level := range db.state.Load().version.tables {
+				for _, table := range level {
+					blocks += table.reader.Load().Properties().Blocks
+				}
+			}
+			// A pair takes about 88 bytes.
+			if perBlock := mappedPairs / blocks; (perBlock < 30) != c.isSmall {
+				t.Errorf("a block has %d pairs", perBlock)
+			}
+		})
+	}
+}

@@ -39,6 +39,7 @@ func Open(dir string, o Options) (*DB, error) {
 		return nil, errors.New("open database: separated values cannot be tiered; " +
 			"unset either SeparateValues or Tier.Store")
 	}
+	choosesBlockBytes := o.BlockBytes == 0 && o.Tier.Store == nil
 	o = o.withDefaults()
 
 	db := &DB{
@@ -55,6 +56,7 @@ func Open(dir string, o Options) (*DB, error) {
 		quarantined: make(map[uint64]string),
 	}
 
+	db.choosesBlockBytes = choosesBlockBytes
 	db.bulk.db = db
 	db.valueGarbage.db = db
 	db.compactor = compactor{db: db, picker: compaction.NewPicker(o.Compaction),

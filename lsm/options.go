@@ -42,7 +42,7 @@ type Options struct {
 	// On a 32-bit platform, a value above 1 GiB is reduced to 1 GiB.
 	CacheBytes int64
 	// IndexBytes limits the memory of the bloom filters and indexes of all SSTables, which are
-	// about 1% of the data. If they do not fit, the memory goes to the SSTables that are read most.
+	// 1% to 3% of the data. If they do not fit, the memory goes to the SSTables that are read most.
 	// The others keep only a top-level index in memory, and read their filters and indexes in
 	// pages, which need room in the block cache.
 	// 0 means a quarter of the memory that the process may use. A negative value pages all of them.
@@ -68,9 +68,11 @@ type Options struct {
 	// was evicted within the last second waits in a page fault, which can stop all goroutines.
 	// RejectWhenStalled implies this option.
 	NoMappedReads bool
-	// BlockBytes is the target size of a data block before compression. 0 means 4096. Where
-	// adjacent keys share more than 256 bytes, a block may grow to 16 times the shared length,
-	// which keeps the index small.
+	// BlockBytes is the target size of a data block before compression. 0 means 4096, but also
+	// lets Snappy blocks end at about 2 KiB, so that a get decodes less. That happens while reads
+	// may be mapped (see NoMappedReads), without a Tier, and as far as it costs at most a tenth
+	// more disk space. Where adjacent keys share more than 256 bytes, a block may grow to 16 times
+	// the shared length, which keeps the index small.
 	BlockBytes int
 	// FilterBitsPerKey sizes the bloom filters. 0 means 10, which gives 1% false positives. A
 	// negative value disables the filters.

@@ -96,12 +96,20 @@ func (db *DB) tableOptions(num uint64, level int) sstable.WriterOptions {
 		FilterBitsPerKey: db.opts.FilterBitsPerKey,
 		Compress:         db.disk.State().Compaction.Compress(&sizes, level),
 		Zstd:             db.opts.Compaction.UsesZstd(level),
+		SmallBlocks:      db.prefersSmallBlocks(),
 	}
 	if level == ValueLevel {
 		o.IsValueFile = true
 		o.FilterBitsPerKey = -1 // lookups search only for keys that the file contains
 	}
 	return o
+}
+
+// prefersSmallBlocks reports whether decoding is most of the cost of a block that is not cached.
+// Where a read is a system call, or waits for a disk or an object store, the smaller index and the
+// better compression of large blocks matter more.
+func (db *DB) prefersSmallBlocks() bool {
+	return db.choosesBlockBytes && db.files.MayMapReads()
 }
 
 // Add adds an entry and updates the estimate of shadowed bytes.

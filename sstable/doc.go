@@ -11,7 +11,7 @@
 // are sorted by user key, with the newest version first. The versions of one key may span several
 // blocks.
 //
-// A [Writer] packs sorted entries into data blocks of about 4 KiB, and adds an index and a bloom
+// A [Writer] packs sorted entries into data blocks of 2 to 4 KiB, and adds an index and a bloom
 // filter. A [Reader] shares a [Cache] of data blocks with other readers. It keeps the index and the
 // filter in memory, or reads them in pages through that cache, in which case the table is called
 // paged; see [NewReaderWithin]. A [TableIter] iterates over one SSTable in either direction, and

@@ -5,6 +5,9 @@ import (
 	"encoding/binary"
 	"math"
 	"slices"
+	"sync/atomic"
+
+	"kvd/sstable/prefetch"
 )
 
 // index maps a user key to a data block. For each block it has a separator, which is a short key
@@ -25,6 +28,37 @@ type index struct {
 	keys    []byte   // separators without the prefix
 	offsets []uint64 // start of each block, followed by the end of the last block
 	first   int      // the number, in the table, of the first block that x covers
+
+	// Only the index of a Reader has these; see addGroups.
+	groups []uint64        // the last head of each group of blocks
+	slots  []atomic.Uint32 // Reader.slots, only to prefetch them
+}
+
+// groupBlocks is the number of heads in two cache lines.
+const groupBlocks = 16
+
+// addGroups lets a search begin in an array that is small enough to stay in the CPU cache. It then
+// loads all that a lookup needs of one group at once. A binary search of all heads would instead
+// wait for memory several times in a row, and once more for each array that the lookup reads next.
+func (x *index) addGroups(slots []atomic.Uint32) {
+	x.slots = slots
+	x.groups = make([]uint64, len(x.heads)/groupBlocks) // without an incomplete last one
+	for i := range x.groups {
+		x.groups[i] = x.heads[(i+1)*groupBlocks-1]
+	}
+}
+
+// findHead returns the first block whose head is at least h, or blocks().
+func (x *index) findHead(h uint64) int {
+	if len(x.groups) == 0 {
+		return lowerBound(x.heads, h)
+	}
+	from := groupBlocks * lowerBound(x.groups, h)
+	to := min(from+groupBlocks, len(x.heads))
+	prefetch.Slice(x.heads[from:to])
+	prefetch.Slice(x.slots[from:to])
+	prefetch.Slice(x.offsets[from : to+1])
+	return from + lowerBound(x.heads[from:to], h)
 }
 
 const indexHeaderBytes = 8
@@ -86,7 +120,7 @@ func (x *index) find(user []byte) int {
 
 	// Find the separators [lo, hi) that have the same head as the key, and then search those.
 	h := Head(rest)
-	lo := lowerBound(x.heads, h)
+	lo := x.findHead(h)
 	if lo == len(x.heads) || x.heads[lo] != h {
 		return lo
 	}

@@ -179,3 +179,28 @@ func TestBlockLimit(t *testing.T) {
 		}
 	}
 }
+
+func TestPinnedValueOutlastsTheEvictionOfItsBlock(t *testing.T) {
+	es := entriesWithValues(600, 1000)
+	rd := open(t, build(t, WriterOptions{Compress: true, SmallBlocks: true}, es), NewCache(64<<10))
+	it := rd.NewIter(IterOptions{})
+	m := new(Merge)
+	m.Init([]MergeInput{{Iterator: it, Table: it}})
+	if !m.Last() || m.PinValue() {
+		t.Fatal("the value of a block that was just read from the file can be pinned")
+	}
+	if !m.First() || !m.Last() || !m.PinValue() {
+		t.Fatal("the value of a cached block cannot be pinned")
+	}
+
+	value, pinned := m.Value(), it.block
+	for m.Prev() {
+	}
+	checkGets(t, rd, es[:400])
+	if !bytes.Equal(value, es[len(es)-1].value) {
+		t.Errorf("the value has changed to %.32q", value)
+	}
+	if err := m.Close(); err != nil || pinned.pins.Load() != 0 {
+		t.Errorf("Close: %v, and %d pins are left", err, pinned.pins.Load())
+	}
+}

@@ -36,6 +36,9 @@ type WriterOptions struct {
 	Compress         bool   // compress the blocks that shrink by at least an eighth
 	Zstd             bool   // with Compress: use zstd instead of Snappy
 	IsValueFile      bool   // see Meta.IsValueFile
+	// SmallBlocks ends Snappy blocks at about 2 KiB, so that a lookup decodes less, as far as that
+	// takes at most a tenth more space.
+	SmallBlocks bool
 }
 
 // Writer builds an SSTable, an immutable sorted file, from entries in ascending order. The file is
@@ -75,6 +78,7 @@ type Writer struct {
 
 	block       blockWriter // the entries of the current block
 	spare       blockWriter // for splitBeforeRun
+	sizer       blockSizer
 	index       indexBuilder
 	hashes      []uint64 // of the distinct user keys, from which Finish builds the filter
 	offset      uint64   // in the file, of the current block or section
@@ -106,6 +110,7 @@ func (w *Writer) Reset(to io.Writer, o WriterOptions) {
 		o.BlockBytes = defaultBlockBytes
 	}
 	o.BlockBytes = min(o.BlockBytes, maxTargetBytes)
+	o.SmallBlocks = o.SmallBlocks && o.Compress && !o.Zstd
 	if o.FilterBitsPerKey == 0 {
 		o.FilterBitsPerKey = defaultFilterBitsPerKey
 	}
@@ -115,6 +120,7 @@ func (w *Writer) Reset(to io.Writer, o WriterOptions) {
 	w.options = o
 	w.err = nil
 	w.block.reset()
+	w.sizer = blockSizer{}
 	w.index.reset()
 	w.hashes = w.hashes[:0]
 	w.out = w.out[:0]
@@ -155,8 +161,7 @@ func (w *Writer) Add(k Key, value []byte) error {
 		}
 	}
 	entryBytes := len(k.User) + len(value)
-	if len(w.block.entries) > 0 &&
-		w.block.sizeWith(k.Trailer, entryBytes, shared) > int64(w.options.BlockBytes) {
+	if len(w.block.entries) > 0 && w.isBlockFull(k, entryBytes, shared) {
 		if err := w.finishOrExtendBlock(k, entryBytes, shared); err != nil {
 			return err
 		}
@@ -212,9 +217,19 @@ func (w *Writer) Add(k Key, value []byte) error {
 	return w.err
 }
 
-// finishOrExtendBlock is called before adding an entry with which the block would exceed
-// BlockBytes. It ends the block, unless the separator would be too long for a block of that size;
-// see longPrefixBytes. shared is the length of the prefix that k shares with the previous key.
+// isBlockFull reports whether an entry should begin a new block.
+func (w *Writer) isBlockFull(k Key, entryBytes, shared int) bool {
+	size := w.block.sizeWith(k.Trailer, entryBytes, shared)
+	if size > smallBlockBytes && w.sizer.wantsSmall() && len(w.block.entries) >= 2 &&
+		w.block.size() >= smallBlockBytes {
+		return true
+	}
+	return size > int64(w.options.BlockBytes)
+}
+
+// finishOrExtendBlock is called before adding an entry to a block that is full. It ends the block,
+// unless the separator would be too long for a block of that size; see longPrefixBytes. shared is
+// the length of the prefix that k shares with the previous key.
 func (w *Writer) finishOrExtendBlock(k Key, entryBytes, shared int) error {
 	// A separator is never longer than the key before it, so a short key needs no measuring.
 	separatorBytes := 0
@@ -337,6 +352,9 @@ func (w *Writer) appendBlock() int {
 	w.out = w.block.append(w.out)
 	payload := w.out[start:]
 	w.props.BlockBytes += uint64(len(payload))
+	if w.options.SmallBlocks {
+		w.sizer.observe(&w.compressor, &w.block, payload)
+	}
 
 	// The compressed form overwrites the payload if it is sufficiently smaller.
 	kind := blockRaw

@@ -36,7 +36,8 @@ type Options struct {
 	// TableBytes is the file size at which the next file is started. 0 means 64 MiB.
 	TableBytes int64
 	// These fields have the same meaning and defaults as in lsm.Options. They need not match those
-	// of the database. The tables are compressed as in the bottom level.
+	// of the database. The tables are compressed as in the bottom level. The size of the database
+	// is unknown here, so the default of BlockBytes is always 4096.
 	BlockBytes       int
 	FilterBitsPerKey int
 	Compression      kv.Compression

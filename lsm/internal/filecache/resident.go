@@ -52,6 +52,9 @@ func (c *Cache) AllowMappedReads(fitsInMemory func() bool) {
 	}
 }
 
+// MayMapReads reports whether [File.ReadMapped] is enabled now.
+func (c *Cache) MayMapReads() bool { return c.fitsInMemory != nil && c.fitsInMemory() }
+
 // now returns the monotonic time in nanoseconds.
 func (c *Cache) now() int64 { return int64(time.Since(c.created)) }
 
@@ -82,7 +85,11 @@ func (f *File) ReadMapped(p []byte, off int64) bool {
 }
 
 // PrefetchMapped announces a call of ReadMapped for n bytes at off. It is only a hint.
-func (f *File) PrefetchMapped(off int64, n int) { f.mapping.prefetch(off, n) }
+func (f *File) PrefetchMapped(off int64, n int) {
+	if f.residency.wasResident.Load() {
+		f.mapping.prefetch(off, n)
+	}
+}
 
 // noteSystemRead counts a read that cannot use the mapping, and checks the file when that is due.
 func (f *File) noteSystemRead() {
