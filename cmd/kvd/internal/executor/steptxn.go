@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/frontend"
 )
 
@@ -177,6 +178,7 @@ func (g *group) commitStep(s *outgoingSequence, p *stepPlan) (n int, _ error) {
 	j.done = make(chan struct{})
 	r := x.newRunner(j)
 	r.triesOnce = true
+	r.checksWrittenKeys = abandon.ConnOf(g.ctx).IsPostponed()
 	if p.uses[string(home)].count > 0 {
 		r.homeKey = home
 	}
@@ -188,6 +190,22 @@ func (g *group) commitStep(s *outgoingSequence, p *stepPlan) (n int, _ error) {
 		return 0, errTooLongToQueue
 	}
 	return 0, errConflict
+}
+
+// checkWrittenKeys makes the commit conditional on the keys that the commands have only written.
+//
+// A commit reaches its keys through its coordinator, so a later write of one key can overtake it.
+// That write may come from the same client, after a timeout. The client is tested after these reads
+// and before the commit, so such a write makes a condition fail.
+func (t *snapshot) checkWrittenKeys() error {
+	defer func(before bool) { t.ignoresValues = before }(t.ignoresValues)
+	t.ignoresValues = true // the commands have run
+	t.upcoming = keysOf(t.writes)
+	t.readErr = nil
+	for _, k := range t.writes {
+		t.txn.load(k, false)
+	}
+	return t.readErr
 }
 
 // completeTransaction is complete for a transaction of n commands.

@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -18,11 +19,13 @@ import (
 	"kvd/replication/localtxn"
 )
 
-// heldStore holds the response to a write of the key "slow", and the write of "queued" itself.
+// heldStore holds the response to a write of the key "slow", the write of "queued" itself, and the
+// first transaction that begins with "in-transit".
 type heldStore struct {
 	frontend.Store
 	held    chan struct{} // receives a value for each such write
 	release chan struct{}
+	hasSent *atomic.Bool // the transaction
 }
 
 func (s heldStore) hold(key []byte, name string) {
@@ -51,6 +54,10 @@ func (s heldStore) Start(requests []*frontend.Request) {
 
 func (s heldStore) Transact(ctx context.Context, txn client.Txn) (client.TxnResult, error) {
 	if len(txn.Writes) > 0 {
+		if string(txn.Writes[0].Key) == "atomic/in-transit" && !s.hasSent.Swap(true) {
+			s.hold(txn.Writes[0].Key, "in-transit")
+			ctx = context.Background() // the node has tested its client before the delay
+		}
 		defer s.hold(txn.Writes[0].Key, "slow")
 	}
 	return s.Store.Transact(ctx, txn)
@@ -63,7 +70,7 @@ func startHeldStore(t *testing.T, over transport) (heldStore, heldServer) {
 		o.TLS = storetest.TLS(t)
 		o.TLS.MinVersion = over.tlsVersion
 	}
-	store := heldStore{o.Store, make(chan struct{}, 1), make(chan struct{})}
+	store := heldStore{o.Store, make(chan struct{}, 1), make(chan struct{}), new(atomic.Bool)}
 	o.Store, o.Window = store, frontend.NewWindow(nil, nil)
 	taken := 4 * o.Window.Allowance() // all of it
 	o.Window.Take(taken)
@@ -209,6 +216,21 @@ func TestLongPipelineUndoesNothingWithoutABurst(t *testing.T) {
 	s.window.Take(-s.taken)
 	impatient := s.dial(t)
 	impatient.Send("SET slow v\r\n" + strings.Join(series(300, "SET k# v\r\n"), "") + "SET key old\r\n")
+	<-store.held
+	giveUp(t, store, s, impatient.Conn, net.Conn.Close)
+}
+
+func TestStepThatANewerWriteOvertakesUndoesNothing(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	store, s := startHeldStore(t, transports["TCP"])
+	s.window.Take(-s.taken)
+	impatient := s.dial(t)
+	impatient.Send("SET slow v\r\nSET in-transit v\r\nSET key old\r\n" +
+		strings.Join(series(200, "SET k# v\r\n"), ""))
+	<-store.held
+	time.Sleep(timeout)
+	store.release <- struct{}{}
 	<-store.held
 	giveUp(t, store, s, impatient.Conn, net.Conn.Close)
 }
