@@ -33,8 +33,8 @@ type Home struct {
 	Key []byte // nil if there is none
 	// Conflicts rises with each conflict in that queue, and falls slowly with each transaction.
 	Conflicts int
-	// KeptSteps, unless it is 0, means that conflicts have selected the key. It is the number of next
-	// transactions that prefer it to a smaller one.
+	// KeptSteps, unless it is 0, means that conflicts have selected the key. It is the number of
+	// next transactions that prefer it to a smaller one.
 	KeptSteps int
 }
 
