@@ -1,6 +1,7 @@
 package lsm
 
 import (
+	"kvd/compaction"
 	"kvd/lsm/internal/memindex"
 	"kvd/sstable"
 )
@@ -39,6 +40,13 @@ func (g *batchGet) probe(from, to int) (resolved int) {
 	cell := g.db.readers.Enter() // protects cached blocks
 	defer cell.Exit()
 
+	bottom := g.state.version.bottomTables() // most keys are there
+	for _, key := range keys {
+		if i := findTable(bottom, key); i < len(bottom) && bottom[i].remote == nil {
+			bottom[i].reader.Load().PrefetchProbe(key)
+		}
+	}
+
 	var probes [probeGroup]sstable.Probe
 	for i, key := range keys {
 		if g.state.isInMemtable(key, g.seq) {
@@ -72,6 +80,16 @@ func (g *batchGet) probe(from, to int) (resolved int) {
 		}
 	}
 	return resolved
+}
+
+// bottomTables returns the SSTables of the deepest level that has any, unless that is level 0.
+func (v *version) bottomTables() []*table {
+	for level := compaction.NumLevels - 1; level > 0; level-- {
+		if len(v.tables[level]) > 0 {
+			return v.tables[level]
+		}
+	}
+	return nil
 }
 
 func (g *batchGet) noteAbsent(i int) {

@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"math/bits"
@@ -22,13 +23,13 @@ func mappedKey(i int) []byte { return fmt.Appendf(nil, "%08d", i) }
 
 func mappedValue(i int) []byte { return bytes.Repeat(mappedKey(i), 10) }
 
-// loadForMapping returns a database whose SSTables are on the real file system. It has no block cache.
+// loadForMapping returns a database whose SSTables are on the real file system. By default, it has no cache.
 func loadForMapping(t *testing.T, o Options) (db *DB, dir string) {
 	if bits.UintSize < 64 {
 		t.Skip("files are not mapped")
 	}
 	dir = t.TempDir()
-	o.CacheBytes = -1
+	o.CacheBytes = cmp.Or(o.CacheBytes, -1)
 	db = mustOpen(t, dir, o)
 	t.Cleanup(func() { _ = db.Close() }) // some tests have closed it
 
@@ -176,6 +177,7 @@ func TestBlocksAreSmallOnlyWhereReadsAreMapped(t *testing.T) {
 		{"as on a node", Options{RejectWhenStalled: true}, false},
 		{"chosen size", Options{BlockBytes: 4096}, false},
 		{"zstd", Options{Compression: Zstd}, false},
+		{"all fits in the cache", Options{CacheBytes: 256 << 20}, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			db, _ := loadForMapping(t, c.options)

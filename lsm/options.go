@@ -69,10 +69,11 @@ type Options struct {
 	// RejectWhenStalled implies this option.
 	NoMappedReads bool
 	// BlockBytes is the target size of a data block before compression. 0 means 4096, but also
-	// lets Snappy blocks end at about 2 KiB, so that a get decodes less. That happens while reads
-	// may be mapped (see NoMappedReads), without a Tier, and as far as it costs at most a tenth
-	// more disk space. Where adjacent keys share more than 256 bytes, a block may grow to 16 times
-	// the shared length, which keeps the index small.
+	// lets Snappy blocks end at about 2 KiB, so that a get decodes less. That happens without a
+	// Tier, while the data and a memtable outgrow the cache and reads may be mapped (see
+	// NoMappedReads), and as far as it costs at most a tenth more disk space. Where adjacent keys
+	// share more than 256 bytes, a block may grow to 16 times the shared length, which keeps the
+	// index small.
 	BlockBytes int
 	// FilterBitsPerKey sizes the bloom filters. 0 means 10, which gives 1% false positives. A
 	// negative value disables the filters.

@@ -105,11 +105,13 @@ func (db *DB) tableOptions(num uint64, level int) sstable.WriterOptions {
 	return o
 }
 
-// prefersSmallBlocks reports whether decoding is most of the cost of a block that is not cached.
-// Where a read is a system call, or waits for a disk or an object store, the smaller index and the
-// better compression of large blocks matter more.
+// prefersSmallBlocks reports whether reads often miss the block cache, and then mostly decode. In
+// the cache, large blocks make scans faster. Where a read is a system call, or waits for a disk or
+// an object store, their smaller index and better compression matter more.
 func (db *DB) prefersSmallBlocks() bool {
-	return db.choosesBlockBytes && db.files.MayMapReads()
+	const usualCompression = 2
+	dataBytes := usualCompression*db.disk.tableBytes.Load() + db.opts.MemtableBytes
+	return db.choosesBlockBytes && dataBytes >= db.opts.CacheBytes && db.files.MayMapReads()
 }
 
 // Add adds an entry and updates the estimate of shadowed bytes.

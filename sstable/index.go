@@ -53,12 +53,19 @@ func (x *index) findHead(h uint64) int {
 	if len(x.groups) == 0 {
 		return lowerBound(x.heads, h)
 	}
-	from := groupBlocks * lowerBound(x.groups, h)
-	to := min(from+groupBlocks, len(x.heads))
-	prefetch.Slice(x.heads[from:to])
-	prefetch.Slice(x.slots[from:to])
+	from, to := x.prefetchGroup(h)
 	prefetch.Slice(x.offsets[from : to+1])
 	return from + lowerBound(x.heads[from:to], h)
+}
+
+// prefetchGroup returns the blocks among which findHead searches, and starts loading their heads
+// and slots. x must have groups.
+func (x *index) prefetchGroup(h uint64) (from, to int) {
+	from = groupBlocks * lowerBound(x.groups, h)
+	to = min(from+groupBlocks, len(x.heads))
+	prefetch.Slice(x.heads[from:to])
+	prefetch.Slice(x.slots[from:to])
+	return from, to
 }
 
 const indexHeaderBytes = 8
@@ -122,6 +129,11 @@ func (x *index) find(user []byte) int {
 	h := Head(rest)
 	lo := x.findHead(h)
 	if lo == len(x.heads) || x.heads[lo] != h {
+		return lo
+	}
+	// A head is the whole of a short key, unless its padding hides a final zero. No separator with
+	// that head is then before the key, which saves the cache misses of reading one.
+	if n := len(rest); 0 < n && n <= 8 && rest[n-1] != 0 {
 		return lo
 	}
 

@@ -10,6 +10,15 @@ type Probe struct {
 	block  *block // nil until SearchBlock has found it
 }
 
+// PrefetchProbe starts loading the parts of the filter and of the index that a Probe for a key
+// within the bounds of the table will need.
+func (r *Reader) PrefetchProbe(user []byte) {
+	r.filter.prefetch(Hash(user))
+	if x := &r.index; len(x.groups) > 0 && len(user) >= len(x.prefix) {
+		x.prefetchGroup(Head(user[len(x.prefix):]))
+	}
+}
+
 // Probe takes the first step, which searches the index. It returns the zero Probe if the key is
 // beyond the last block, or if the index is not in memory because the table is paged.
 func (r *Reader) Probe(user []byte) Probe {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"testing"
 )
 
@@ -129,4 +130,10 @@ func TestLookupsSearchTheIndexFirstOnlyWhileTheFilterMatches(t *testing.T) {
 			t.Error("2,000 absent keys have not ended the streak")
 		}
 	}
+}
+
+// The head of "a" is also that of "a\x00", which may be in a later block.
+func TestKeysThatDifferInFinalZerosAreFound(t *testing.T) {
+	es := entriesOf(40, func(i int) string { return string(rune('a'+i/10)) + strings.Repeat("\x00", i%10) })
+	checkGets(t, open(t, build(t, WriterOptions{BlockBytes: 1}, es), nil), es)
 }
