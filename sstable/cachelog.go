@@ -33,8 +33,9 @@ const (
 // therefore retired in batches. Each batch waits for one RCU grace period, after which no read
 // section can still see its frames, and is then reclaimed.
 //
-// An iterator pins the frame in which it is positioned. A frame that is still pinned after its
-// grace period stays in place. The head skips it, and the tail reaches it again on the next lap.
+// An iterator pins the frame in which it is positioned, and a Merge that of a value that it
+// keeps. A frame that is still pinned after its grace period stays in place. The head skips it, and
+// the tail reaches it again on the next lap.
 type cacheLog struct {
 	memory           offheap.Memory
 	size             uint64         // of memory
