@@ -2,14 +2,10 @@ package executor
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"slices"
-	"time"
 
-	"kvd/cmd/kvd/internal/abandon"
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/cmd/kvd/internal/hashpages"
 )
 
 // This file runs the first commands of an ordered pipeline as one spanning transaction, if step.go
@@ -181,7 +177,7 @@ func (g *group) commitStep(s *outgoingSequence, p *stepPlan) (n int, _ error) {
 	j.done = make(chan struct{})
 	r := x.newRunner(j)
 	r.triesOnce = true
-	r.stepClient = abandon.ConnOf(g.ctx)
+	r.beforeCommit = g.checkWrittenKeys
 	if p.uses[string(home)].count > 0 {
 		r.homeKey = home
 	}
@@ -193,35 +189,6 @@ func (g *group) commitStep(s *outgoingSequence, p *stepPlan) (n int, _ error) {
 		return 0, errTooLongToQueue
 	}
 	return 0, errConflict
-}
-
-// checkWrittenKeys makes the commit conditional on the keys that the commands have only written.
-//
-// A commit reaches its keys through its coordinator, so a later write of one key can overtake it.
-// That write may come from the same client, after a timeout. The client is tested after these reads
-// and before the commit, so such a write makes a condition fail.
-func (t *snapshot) checkWrittenKeys() error {
-	// Large values must not use up the time of the commit, whose outcome would then be unknown.
-	deadline, _ := t.ctx.Deadline()
-	ctx, cancel := context.WithTimeout(t.ctx, time.Until(deadline)/2)
-	defer cancel()
-	defer func(ctx context.Context, ignoresValues bool) {
-		t.ctx, t.ignoresValues = ctx, ignoresValues
-	}(t.ctx, t.ignoresValues)
-	t.ctx = ctx
-	t.ignoresValues = true // the commands have run
-
-	// The root of a collection guards its pages, and stage needs those to be no conditions.
-	keys := slices.DeleteFunc(slices.Clone(t.writes), func(k *entry) bool {
-		_, _, isPart := hashpages.ParsePart(k.key)
-		return isPart
-	})
-	t.upcoming = keysOf(keys)
-	t.readErr = nil
-	for _, k := range keys {
-		t.txn.load(k, false)
-	}
-	return t.readErr
 }
 
 // completeTransaction is complete for a transaction of n commands.

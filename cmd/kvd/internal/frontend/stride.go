@@ -10,7 +10,7 @@ type Stride struct {
 	// one pipeline to the next, and a snapshot that is too large yields nothing.
 	SnapshotKeys int
 	// TxnKeys, unless it is 0, limits the keys of a transaction, because longer ones have met
-	// conflicts. It also outlasts a pipeline.
+	// conflicts or were slow. It also outlasts a pipeline.
 	TxnKeys int
 	Home    Home // outlasts a pipeline too
 	// WithoutSnapshot and WithoutTxn are the numbers of next commands that do not share a snapshot,
