@@ -142,7 +142,13 @@ func (c *Conn) test() verdict {
 		p.isHalfClosed.Store(true)
 	case v == mayHideClose:
 		extra := min(c.sinceTest()/proxyShare, proxyTime)
-		for range min(slowStepProbes, p.offered-p.sent-1) { // the last byte is kept for a FIN
+		// The last byte is kept for a FIN. After that test, it serves a busy proxy, which may have
+		// passed on all probes in one write, and notices the reset only in the next.
+		available := p.offered - p.sent
+		if !p.isHalfClosed.Load() {
+			available--
+		}
+		for range min(slowStepProbes, available) {
 			if !c.probe(extra) {
 				return gone
 			}
