@@ -6,14 +6,14 @@ import (
 	"time"
 )
 
-// minTimeout is how long every client that wants a reply waits for it. It is below the default
+// MinTimeout is how long every client that wants a reply waits for it. It is below the default
 // timeouts of the client libraries, and above the time that a script takes to send and close.
-const minTimeout = 250 * time.Millisecond
+const MinTimeout = 250 * time.Millisecond
 
 // wait follows how long the commands of a connection have been waiting. It begins when commands
 // have been read, and goes on while further ones may have waited in the socket behind them.
 //
-// After minTimeout, a timer looks at the socket. A client that has closed it by then never wanted
+// After MinTimeout, a timer looks at the socket. A client that has closed it by then never wanted
 // the replies, so its commands run. Otherwise they are postponed: their client is waiting and may
 // time out, so it is tested before they run; see probe.go.
 type wait struct {
@@ -46,9 +46,9 @@ func (c *Conn) BeginWait() {
 	defer w.mu.Unlock()
 	w.began = clock()
 	if w.timer == nil {
-		w.timer = time.AfterFunc(minTimeout, c.postpone)
+		w.timer = time.AfterFunc(MinTimeout, c.postpone)
 	} else if !w.isTimerSet {
-		w.timer.Reset(minTimeout)
+		w.timer.Reset(MinTimeout)
 	}
 	w.isTimerSet = true
 }
@@ -59,15 +59,15 @@ func (c *Conn) postpone() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	waited := clock() - w.began
-	if w.isTimerSet = w.began != 0 && waited < minTimeout; w.isTimerSet {
-		w.timer.Reset(minTimeout - waited) // it was set for an earlier wait
+	if w.isTimerSet = w.began != 0 && waited < MinTimeout; w.isTimerSet {
+		w.timer.Reset(MinTimeout - waited) // it was set for an earlier wait
 	}
 	if w.began == 0 || w.isTimerSet {
 		return
 	}
 
 	// If the timer is late, the client has had the time to wait and give up.
-	hasNotWaited := waited < 2*minTimeout && inspect(c.Conn).isClosed
+	hasNotWaited := waited < 2*MinTimeout && inspect(c.Conn).isClosed
 	w.isPostponed.Store(!hasNotWaited)
 }
 
@@ -94,7 +94,7 @@ func (c *Conn) isDrained() bool {
 // there already and may be old.
 func (c *Conn) AwaitInput() {
 	w := &c.wait
-	if w.began != 0 && (clock()-w.servedUntil < minTimeout || c.isDrained()) {
+	if w.began != 0 && (clock()-w.servedUntil < MinTimeout || c.isDrained()) {
 		c.EndWait()
 	}
 }

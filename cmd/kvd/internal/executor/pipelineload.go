@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/procs"
 )
 
@@ -14,6 +15,8 @@ const (
 	busyRoundTrip    = 4 * time.Millisecond
 	// busyTime bridges the moments in which many steps have ended together.
 	busyTime = 500 * time.Millisecond
+	// slowStepsTime is how long one slow step makes the node expect more.
+	slowStepsTime = 10 * time.Second
 )
 
 // pipelineLoad tells whether so many ordered pipelines are in flight that their separate steps use
@@ -26,6 +29,7 @@ type pipelineLoad struct {
 
 	steps     atomic.Int32
 	busyUntil atomic.Int64 // as a time since created
+	slowUntil atomic.Int64 // likewise
 }
 
 func newPipelineLoad(roundTrip func() time.Duration) *pipelineLoad {
@@ -52,4 +56,18 @@ func (l *pipelineLoad) isBusy() bool { return int64(time.Since(l.created)) < l.b
 func busySteps(cores int, roundTrip time.Duration) int {
 	steps := pipelinesPerCore * cores
 	return max(steps, int(time.Duration(steps)*roundTrip/busyRoundTrip))
+}
+
+// noteDuration records how long a step has taken.
+func (l *pipelineLoad) noteDuration(d time.Duration) {
+	if d >= abandon.MinTimeout {
+		l.slowUntil.Store(int64(time.Since(l.created) + slowStepsTime))
+	}
+}
+
+// isSlow reports whether a client may time out before a transaction has reached its keys. That
+// takes a message to the coordinator, one to each leader, and a round trip if that leader is new.
+func (l *pipelineLoad) isSlow() bool {
+	return 2*l.roundTrip() >= abandon.MinTimeout ||
+		time.Since(l.created) < time.Duration(l.slowUntil.Load())
 }

@@ -17,14 +17,14 @@ const checkTime = 2 * time.Second
 // errSlowCheck makes a step try again with fewer keys, as a timeout would not.
 var errSlowCheck = errors.New("the keys of the step could not be read in time")
 
-// checkWrittenKeys makes the commit of a postponed step conditional on the keys that its commands
-// have only written.
+// checkWrittenKeys makes the commit of a step conditional on the keys that its commands have only
+// written, if its client may time out meanwhile.
 //
 // A commit reaches its keys through its coordinator, so a later write of one key can overtake it.
 // That write may come from the same client, after a timeout. The client is tested after these reads
 // and before the commit, so such a write makes a condition fail.
 func (g *group) checkWrittenKeys(t *snapshot) error {
-	if !abandon.ConnOf(t.ctx).IsPostponed() {
+	if !abandon.ConnOf(t.ctx).IsPostponed() && !g.x.pipelines.isSlow() {
 		return nil
 	}
 

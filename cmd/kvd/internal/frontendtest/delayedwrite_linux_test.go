@@ -235,6 +235,26 @@ func TestStepThatANewerWriteOvertakesUndoesNothing(t *testing.T) {
 	giveUp(t, store, s, impatient.Conn, net.Conn.Close)
 }
 
+// The step begins at once, but that of another connection has just been slow.
+func TestFirstStepOnASlowNodeUndoesNothing(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	store, s := startHeldStore(t, transports["TCP"])
+	s.window.Take(-s.taken)
+	earlier, impatient := s.dial(t), s.dial(t)
+	exchange{"SET first v\r\n", "+OK\r\n"}.run(impatient)
+	earlier.Send("SET slow v\r\n")
+	<-store.held
+	time.Sleep(timeout)
+	store.release <- struct{}{}
+	exchange{reply: "+OK\r\n"}.expect(earlier)
+	_ = earlier.Conn.Close()
+
+	impatient.Send("SET in-transit v\r\nSET key old\r\n" + strings.Join(series(200, "SET k# v\r\n"), ""))
+	<-store.held
+	giveUp(t, store, s, impatient.Conn, net.Conn.Close)
+}
+
 // The node keeps the end of a reply for its test only while it has further commands to execute.
 func TestPostponedClientGetsItsWholeReplyBeforeItSendsMore(t *testing.T) {
 	testform.Slow(t)
