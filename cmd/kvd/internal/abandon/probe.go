@@ -170,7 +170,9 @@ func (c *Conn) probe(extra time.Duration) bool {
 	for end := clock() + 2*s.roundTrip + extra; !s.isReset && clock() < end; s = inspect(c.Conn) {
 		time.Sleep(min(pollInterval, end-clock()))
 	}
-	p.testedAt.Store(int64(clock()))
+	if !s.isReset { // otherwise the next attempt of a refused write would pass without a test
+		p.testedAt.Store(int64(clock()))
+	}
 	return !s.isReset
 }
 

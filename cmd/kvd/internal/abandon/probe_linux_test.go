@@ -54,6 +54,17 @@ func TestWriteThatHasWaitedTestsItsClient(t *testing.T) {
 	}
 }
 
+func TestRefusedWriteDoesNotPassAtItsNextAttempt(t *testing.T) {
+	client, c := postponed(t, "+OK\r\n")
+	_ = client.Close()
+	_, _ = io.ReadAll(c)
+	for attempt := range 3 {
+		if !c.IsSuspect() || !c.IsAbandoned() {
+			t.Errorf("attempt %d may write", attempt)
+		}
+	}
+}
+
 // A proxy accepts data until it has failed to deliver some. The FIN that it passes on may be behind
 // commands that the node has not read.
 func TestProxyDoesNotHideThatTheClientHasGone(t *testing.T) {
