@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication/ring"
 )
 
@@ -20,8 +21,8 @@ const (
 
 	minTurnKeys     = 128
 	initialTurnKeys = 512
-	// turnTime is the duration of a transaction at which the limit neither grows nor shrinks. It
-	// exceeds three round trips to distant replicas.
+	// turnTime is the duration of a transaction at which the limit neither grows nor shrinks,
+	// unless the peers are distant; see targetTurnTime.
 	turnTime = 500 * time.Millisecond
 )
 
@@ -65,7 +66,14 @@ func (x *Executor) awaitSpanningTurn(ctx context.Context, keys int) (end func(),
 		}
 	}
 	began := time.Now()
-	return func() { t.leave(keys, time.Since(began)) }, nil
+	return func() { t.leave(keys, time.Since(began), targetTurnTime(x.cluster.RoundTrip())) }, nil
+}
+
+// targetTurnTime exceeds the time that a transaction and its reads take on idle nodes. Otherwise
+// the limit would shrink until they run one at a time.
+func targetTurnTime(roundTrip time.Duration) time.Duration {
+	const roundTrips = 10
+	return min(max(turnTime, roundTrips*roundTrip), frontend.StoreTimeout/4)
 }
 
 // join admits a transaction and returns nil, or else returns its place among the waiters. Like the
@@ -122,11 +130,11 @@ func (t *turns) await(ctx context.Context, place *list.Element) error {
 }
 
 // leave ends a turn. The limit changes only while it delays others.
-func (t *turns) leave(keys int, took time.Duration) {
+func (t *turns) leave(keys int, took, target time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.waiters.Len() > 0 {
-		growth := max(1-took.Seconds()/turnTime.Seconds(), -1)
+		growth := max(1-took.Seconds()/target.Seconds(), -1)
 		t.limit = min(max(t.limit+int(math.Round(growth*float64(keys))), minTurnKeys), t.max)
 	}
 	t.used -= keys

@@ -25,7 +25,7 @@ func runBurst(t *testing.T, n int, work func()) (longest time.Duration) {
 			}
 			began := time.Now()
 			work()
-			all.leave(10, time.Since(began))
+			all.leave(10, time.Since(began), turnTime)
 			mu.Lock()
 			defer mu.Unlock()
 			longest = max(longest, time.Since(began))
@@ -73,5 +73,21 @@ func TestCanceledWaiterGivesUpItsTurn(t *testing.T) {
 	cancel()
 	if all.await(ctx, large) == nil || all.await(t.Context(), small) != nil || all.used != initialTurnKeys {
 		t.Errorf("%d keys are in flight", all.used)
+	}
+}
+
+func TestDistantPeersDoNotMakeTransactionsRunOneAtATime(t *testing.T) {
+	for _, roundTrip := range []time.Duration{time.Millisecond, 80 * time.Millisecond, 200 * time.Millisecond} {
+		all := newTurns(8192)
+		hasPeers := func() bool { return true }
+		for range 100 {
+			all.join(200, hasPeers)
+		}
+		for range 20 {
+			all.leave(200, 7*roundTrip, targetTurnTime(roundTrip))
+		}
+		if all.limit <= initialTurnKeys {
+			t.Errorf("at a round trip of %v, the limit has fallen to %d keys", roundTrip, all.limit)
+		}
 	}
 }
