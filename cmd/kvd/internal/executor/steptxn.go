@@ -43,7 +43,8 @@ func (g *group) planTransaction() *stepPlan {
 	}
 	// A script may half-close its connection while a transaction waits or is refused. Without a
 	// reply to send, the node could not tell that from a timeout, so one command runs first.
-	if !g.stride.HasReplies && (!g.stride.IsReused || !g.x.turns.isFree(p.bestKeys)) {
+	if !g.stride.HasReplies &&
+		(!g.stride.IsReused || !g.x.turns.isFree(p.bestKeys) || g.x.pipelines.isSlow()) {
 		return nil
 	}
 	return p

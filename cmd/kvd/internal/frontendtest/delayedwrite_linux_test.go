@@ -236,7 +236,7 @@ func TestStepThatANewerWriteOvertakesUndoesNothing(t *testing.T) {
 }
 
 // The step begins at once, but that of another connection has just been slow.
-func TestFirstStepOnASlowNodeUndoesNothing(t *testing.T) {
+func TestEarlyStepOnASlowNodeUndoesNothing(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
 	store, s := startHeldStore(t, transports["TCP"])
@@ -250,7 +250,8 @@ func TestFirstStepOnASlowNodeUndoesNothing(t *testing.T) {
 	exchange{reply: "+OK\r\n"}.expect(earlier)
 	_ = earlier.Conn.Close()
 
-	impatient.Send("SET in-transit v\r\nSET key old\r\n" + strings.Join(series(200, "SET k# v\r\n"), ""))
+	impatient.Send("SET first v\r\nSET in-transit v\r\nSET key old\r\n" +
+		strings.Join(series(200, "SET k# v\r\n"), ""))
 	<-store.held
 	giveUp(t, store, s, impatient.Conn, net.Conn.Close)
 }
