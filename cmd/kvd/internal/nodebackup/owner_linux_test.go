@@ -62,3 +62,15 @@ func TestSudoDoesNotLockTheServiceOutOfItsBackups(t *testing.T) {
 		})
 	}
 }
+
+func TestGroupOfTheDataCanReadItsUsedLocations(t *testing.T) {
+	used := UsedLocations{Data: t.TempDir()}
+	check(t, os.Chmod(used.Data, 0o750))
+	defer syscall.Umask(syscall.Umask(0o022))
+	check(t, used.Add("backups"))
+	info, err := os.Stat(used.file())
+	check(t, err)
+	if info.Mode().Perm() != 0o640 {
+		t.Errorf("the file has the mode %v", info.Mode())
+	}
+}

@@ -55,7 +55,13 @@ func (u UsedLocations) Add(url string) error {
 		return err
 	}
 
-	write := func() error { return vfs.ReplaceFile(vfs.OS, u.file(), text) }
+	fsys, dir, err := vfs.OpenDir(vfs.OS, u.Data) // the file then gets the access of the directory
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+
+	write := func() error { return vfs.ReplaceFile(fsys, u.file(), text) }
 	if data, err := os.Stat(u.Data); err == nil && os.Geteuid() == 0 {
 		return service.ThreadAsOwner(data, write)
 	}

@@ -1,5 +1,4 @@
-// Package checkpoint takes the checkpoints of all members for a backup of a cluster that uses
-// transactions.
+// Package checkpoint takes the checkpoints of all members for the backup of a cluster.
 //
 // A checkpoint is a copy of one member's database at one moment. A restore keeps the latest record
 // of each key from all checkpoints. That yields whole transactions only if two conditions hold
