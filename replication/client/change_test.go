@@ -8,7 +8,9 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/replication/ring"
@@ -18,7 +20,8 @@ import (
 // registers are keys of the linearizable bucket l, as the nodes of a cluster serve them. One of the
 // nodes decides, and others say which.
 type registers struct {
-	ring []byte
+	ring      []byte
+	roundTrip time.Duration
 
 	mu      sync.Mutex
 	last    uint64 // version
@@ -41,6 +44,7 @@ func newRegisters(t *testing.T, addrs ...string) (*registers, *ClusterClient) {
 	nodes := map[string]*scriptedNode{}
 	for _, addr := range addrs {
 		nodes[addr] = &scriptedNode{respond: func(op wire.Op) []byte {
+			time.Sleep(r.roundTrip)
 			return r.respond(ring.NodeID("n"+addr), &op)
 		}}
 	}
@@ -116,6 +120,61 @@ func TestUpdatesOfOneKey(t *testing.T) {
 	_, err = c.Update(t.Context(), key, func([]byte) ([]byte, error) { return nil, nil })
 	if err != nil || r.keys["l/list"].HasValue {
 		t.Errorf("an update to nothing: %v, and there is %+v", err, r.keys["l/list"])
+	}
+}
+
+// Calls that write nothing must not queue, and each of the others must take one round trip.
+func TestBuyersOfOneItemDoNotTimeOutAtADistantNode(t *testing.T) {
+	for _, stock := range []int{0, 10, 200} {
+		synctest.Test(t, func(t *testing.T) {
+			const buyers = 1000
+			r, c := newRegisters(t, "a")
+			key, soldOut := []byte("l/stock"), errors.New("sold out")
+			if _, err := c.PutIf(t.Context(), key, fmt.Append(nil, stock), IfAbsent, WriteOptions{}); err != nil {
+				t.Fatal(err)
+			}
+			r.roundTrip = 40 * time.Millisecond
+
+			var all sync.WaitGroup
+			var sold atomic.Int64
+			began := time.Now()
+			for range buyers {
+				all.Go(func() {
+					_, err := c.Update(t.Context(), key, func(old []byte) ([]byte, error) {
+						left, _ := strconv.Atoi(string(old))
+						if clear(old); left == 0 { // the value belongs to the caller
+							return nil, soldOut
+						}
+						return fmt.Append(nil, left-1), nil
+					})
+					if err == nil {
+						sold.Add(1)
+					} else if err != soldOut {
+						t.Error(err)
+					}
+				})
+			}
+			all.Wait()
+			if trips := int(time.Since(began) / r.roundTrip); int(sold.Load()) != stock || trips > stock+2 {
+				t.Errorf("%d of %d items were sold in %d round trips", sold.Load(), stock, trips)
+			}
+		})
+	}
+}
+
+// The state that an earlier write has left is outdated for a call that begins after it.
+func TestUpdateSeesNoStateFromBeforeItsCall(t *testing.T) {
+	var all turns
+	key := []byte("k")
+	writer, waiting := all.join(key), all.join(key)
+	write := writer.beginWrite()
+	late := all.join(key)
+	writer.report(write, wire.Outcome{Version: 7})
+	if state, ok := waiting.latestState(); !ok || state.Version != 7 {
+		t.Errorf("a call from before the write gets %v, %v", state, ok)
+	}
+	if state, ok := late.latestState(); ok {
+		t.Errorf("a later call gets %v", state)
 	}
 }
 

@@ -1,56 +1,56 @@
 package client
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"sync"
 	"time"
+
+	"kvd/replication/wire"
 )
 
-// turns lets the read-modify-write calls of one client on one key run one at a time, in order of
+// turns lets the read-modify-write calls of one client on one key write one at a time, in order of
 // arrival. Run together, all but one would fail in each round. A turn only saves work: the writes
 // are conditional all the same.
+//
+// Each call tells the later ones which state its write has found or left, so that they need not
+// read the key again.
 type turns struct {
 	mu     sync.Mutex
 	queues map[string]*turnQueue
 }
 
+// turnQueue has the calls on one key. Their writes are numbered in the order in which they begin.
 type turnQueue struct {
-	taken   chan struct{} // is full during a turn
-	callers int           // those that wait, and the one whose turn it is
+	taken chan struct{} // is full during a turn
+
+	// Under turns.mu:
+	callers   int
+	lastWrite int
+	state     wire.Outcome
+	stateOf   int // the write that has reported state, or 0
+}
+
+// turn is the place of one call in a turnQueue.
+type turn struct {
+	turns *turns
+	key   string
+	queue *turnQueue
+	// earlierWrites began before the call, so the key may have lost their states by then.
+	earlierWrites int
+	limit         *time.Timer // ends the turn; nil until that has begun
 }
 
 // maxTurnTime ends the turn of a call that is still running. Its callback may be waiting for a
 // later call on the same key.
 const maxTurnTime = time.Second
 
-// take waits for the caller's turn on key. Unless there is an error, the caller must call end.
-func (t *turns) take(ctx context.Context, key []byte) (end func(), err error) {
-	name := string(key)
-	q := t.join(name)
-	select {
-	case q.taken <- struct{}{}:
-	case <-ctx.Done():
-		t.leave(name, q)
-		return nil, fmt.Errorf("%w: the call has waited for earlier changes of the key: %w",
-			ErrOverloaded, ctx.Err())
-	}
-
-	pass := func() {
-		<-q.taken
-		t.leave(name, q)
-	}
-	limit := time.AfterFunc(maxTurnTime, pass)
-	return func() {
-		if limit.Stop() {
-			pass()
-		}
-	}, nil
-}
-
-func (t *turns) join(name string) *turnQueue {
+// join registers a call on key, which must call leave. It does not wait.
+func (t *turns) join(key []byte) *turn {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	name := string(key)
 	q := t.queues[name]
 	if q == nil {
 		if t.queues == nil {
@@ -60,13 +60,61 @@ func (t *turns) join(name string) *turnQueue {
 		t.queues[name] = q
 	}
 	q.callers++
-	return q
+	return &turn{turns: t, key: name, queue: q, earlierWrites: q.lastWrite}
 }
 
-func (t *turns) leave(name string, q *turnQueue) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if q.callers--; q.callers == 0 {
-		delete(t.queues, name)
+func (t *turn) hasBegun() bool { return t.limit != nil }
+
+// await returns when the turn has begun.
+func (t *turn) await(ctx context.Context) error {
+	select {
+	case t.queue.taken <- struct{}{}:
+		t.limit = time.AfterFunc(maxTurnTime, func() { <-t.queue.taken })
+		return nil
+	case <-ctx.Done():
+		return fmt.Errorf("%w: the call has waited for earlier changes of the key: %w",
+			ErrOverloaded, ctx.Err())
+	}
+}
+
+// latestState returns a state that the key has had during the call, if another call knows one.
+func (t *turn) latestState() (state wire.Outcome, ok bool) {
+	t.turns.mu.Lock()
+	defer t.turns.mu.Unlock()
+	if t.queue.stateOf <= t.earlierWrites {
+		return state, false
+	}
+	state = t.queue.state
+	state.Value = bytes.Clone(state.Value)
+	return state, true
+}
+
+// beginWrite returns the number of a write that is about to be sent.
+func (t *turn) beginWrite() int {
+	t.turns.mu.Lock()
+	defer t.turns.mu.Unlock()
+	t.queue.lastWrite++
+	return t.queue.lastWrite
+}
+
+// report records the state that a write has found or left.
+func (t *turn) report(write int, state wire.Outcome) {
+	t.turns.mu.Lock()
+	defer t.turns.mu.Unlock()
+	if q := t.queue; q.callers > 1 && write > q.stateOf {
+		state.Value = bytes.Clone(state.Value)
+		q.state, q.stateOf = state, write
+	}
+}
+
+func (t *turn) leave() {
+	if t.hasBegun() && t.limit.Stop() {
+		<-t.queue.taken
+	}
+
+	t.turns.mu.Lock()
+	defer t.turns.mu.Unlock()
+	if t.queue.callers--; t.queue.callers == 0 {
+		delete(t.turns.queues, t.key)
 	}
 }

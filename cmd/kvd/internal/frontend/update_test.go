@@ -34,7 +34,8 @@ func TestUpdatesOfOneClientTakeTurns(t *testing.T) {
 		}
 		all.Wait()
 		expectValue(t, c, key, strings.Repeat("x", n))
-		if calls.Load() != n {
+		// A call sees its own read, and then the state at its turn.
+		if calls.Load() > 2*n {
 			t.Errorf("%d updates took %d attempts", n, calls.Load())
 		}
 	})
