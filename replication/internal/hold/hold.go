@@ -9,6 +9,9 @@
 // show that it has read another state. Without that test, each cycle that outlasts its hold would
 // release the hold of the next one, and two cycles would run side by side from then on.
 //
+// A client may also read with Hold and then write nothing, so that its hold lapses. After a few
+// such holds in a row, reads no longer wait for the key, until a transaction checks or writes it.
+//
 // A [Table] performs no I/O and reads no clock. [Blocking] adapts it to goroutines.
 package hold
 
@@ -30,6 +33,8 @@ const (
 	MaxTime = 500 * time.Millisecond
 	// MaxReaders limits the reads that wait for one key.
 	MaxReaders = 1024
+	// maxLapses is how many holds of reads must lapse in a row before the next defers no read.
+	maxLapses = 2
 )
 
 var errTooManyReaders = fmt.Errorf("%w: %d reads are waiting to hold one of the keys",
@@ -56,6 +61,7 @@ type hold struct {
 	// read may come from the same client.
 	isOfRead bool
 	reading  *Request // that read, until it is done
+	lapses   int      // of the holds before it, up to maxLapses
 
 	hasState          bool // the read has returned this version and revision
 	version, revision uint64
@@ -119,7 +125,7 @@ func (t *Table) admitRead(r *Request, txn *wire.Txn, now time.Duration) (time.Du
 		if k.readers[0] != r || len(k.writers) > 0 {
 			return max(r.Limit-now, 0), nil
 		}
-		if k.isOfRead {
+		if k.isOfRead && k.lapses < maxLapses {
 			freeAt = max(freeAt, k.until)
 		}
 	}
@@ -128,7 +134,11 @@ func (t *Table) admitRead(r *Request, txn *wire.Txn, now time.Duration) (time.Du
 	}
 
 	for _, k := range r.queues {
-		k.hold = hold{since: now, until: now + r.Length, isOfRead: true, reading: r}
+		lapses := 0
+		if k.isOfRead { // it has not been released
+			lapses = min(k.lapses+1, maxLapses)
+		}
+		k.hold = hold{since: now, until: now + r.Length, isOfRead: true, reading: r, lapses: lapses}
 	}
 	return 0, nil
 }
@@ -257,8 +267,12 @@ func (t *Table) release(txn *wire.Txn, hasSucceeded bool, now time.Duration) {
 	}
 
 	for name := range txn.Keys() {
-		if k := t.held(name, now); k != nil && k.reading == nil && !ofOthers[k] {
+		switch k := t.held(name, now); {
+		case k == nil: // there is nothing to release
+		case k.reading == nil && !ofOthers[k]:
 			t.end(k)
+		default:
+			k.lapses = 0
 		}
 	}
 }

@@ -98,6 +98,26 @@ func TestReadsTakeTurnsInOrderOfArrival(t *testing.T) {
 	}
 }
 
+// Such as the buyers of an item that is sold out.
+func TestReadsThatNoWriteFollowsStopWaiting(t *testing.T) {
+	s := &scene{T: t}
+	s.runs(s.reader("a"), 1, nil)
+	for range maxLapses {
+		next := s.reader("a")
+		s.waits(next, Time)
+		s.now += Time
+		s.runs(next, 1, nil)
+	}
+	for range 100 {
+		s.now += Time / 10
+		s.runs(s.reader("a"), 1, nil)
+	}
+
+	s.runs(s.writer("a", atVersion("a", 1)), 0, nil)
+	s.runs(s.reader("a"), 2, nil)
+	s.waits(s.reader("a"), Time)
+}
+
 func TestLateCommitDoesNotEndTheNextTurn(t *testing.T) {
 	s := &scene{T: t}
 	s.runs(s.reader("a", "own"), 1, nil)
