@@ -92,11 +92,13 @@ func (c *Conn) verdict() verdict {
 // HasGone reports whether the client of postponed commands has reset its connection. It may send
 // probes, and wait for them. The session must then send its replies if NeedsReplies is true.
 func (c *Conn) HasGone() bool {
-	if c.test() == gone {
+	switch c.test() {
+	case gone:
 		c.report()
 		return true
+	case present: // after mayHaveClosed, the next write must test again
+		c.prober.testedAt.Store(int64(clock()))
 	}
-	c.prober.testedAt.Store(int64(clock()))
 	return false
 }
 

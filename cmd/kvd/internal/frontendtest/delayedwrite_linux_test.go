@@ -310,6 +310,20 @@ func TestNoreplyWritesOfAHalfClosedScriptRun(t *testing.T) {
 	exchange{reply: "VALUE a 0 1\r\n1\r\nEND\r\n"}.expect(script)
 }
 
+// The quiet writes are more than one batch, so the node finds the no-op only after the half-close.
+func TestQuietLoadOfAHalfClosedScriptRunsToItsEnd(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	store, s := startHeldStore(t, transport{protocol: viaMemcached})
+	script := s.dial(t)
+	script.Send("ms slow 1 q\r\nv\r\n" + strings.Join(series(500, "ms k# 1 q\r\nv\r\n"), "") + "mn\r\n")
+	<-store.held
+	time.Sleep(timeout)
+	_ = closeWrite(script.Conn)
+	close(store.release)
+	exchange{reply: "MN\r\n"}.expect(script)
+}
+
 func connectedClients(c *storetest.Terminal) (n int) {
 	c.Send("INFO clients\r\nPING\r\n")
 	for {
