@@ -21,7 +21,8 @@ const (
 
 // pipelineLoad tells whether so many ordered pipelines are in flight that their separate steps use
 // the node better than transactions would. Clients without pipelines do not count: however many
-// they are, a few transactions cost them little.
+// they are, a few transactions cost them little. It also tells whether steps are so slow that their
+// clients may time out.
 type pipelineLoad struct {
 	roundTrip func() time.Duration // to the peers
 	cores     int

@@ -3,6 +3,7 @@ package executor
 import (
 	"cmp"
 	"errors"
+	"math/rand/v2"
 	"slices"
 
 	"kvd/cmd/kvd/internal/frontend"
@@ -16,7 +17,7 @@ const (
 	minTxnCommands = 4
 	maxTxnKeys     = 16 << 10
 	// After a conflict, a connection divides the keys of its transactions by conflictShrink. Once
-	// one of minTxnKeys has met a conflict too, its commands run separately.
+	// one of minTxnKeys has met a conflict too, the next commands run separately; see backOff.
 	conflictShrink = 4
 	minTxnKeys     = 8
 )
@@ -42,8 +43,9 @@ func (g *group) planTransaction() *stepPlan {
 		return nil
 	}
 	// A script may half-close its connection while a transaction waits or is refused. Without a
-	// reply to send, the node could not tell that from a timeout, so one command runs first.
-	if !g.stride.HasReplies &&
+	// reply to send, the node could not tell that from a timeout, so one command runs first. A
+	// single key of a command would give it no reply.
+	if !g.stride.HasReplies && !g.commands[0].Options.IsKeyOfCommand &&
 		(!g.stride.IsReused || !g.x.turns.isFree(p.bestKeys) || g.x.pipelines.isSlow()) {
 		return nil
 	}
@@ -90,11 +92,12 @@ var errTooLongToQueue = errors.New("the step is too long for the queue of its co
 // the first command must run by itself. As with runSequence, a transaction fails no command that
 // would succeed alone, and none is repeated after an unknown outcome.
 func (g *group) runTransaction() (done int) {
-	planned := g.plan.best
+	separate := g.plan.best
 	for p := g.plan; p.best > 0; {
 		s := g.sequenceOf(p.best)
 		n, err := g.commitStep(s, p)
 		if err == nil || frontend.IsInDoubt(err) {
+			g.stride.Backoff /= 2
 			g.bytes = s.bytes
 			for i := range n {
 				g.errs[i] = err
@@ -107,14 +110,24 @@ func (g *group) runTransaction() (done int) {
 			g.commands[i].Options.Meter.DropAttempt()
 		}
 		maxKeys := keysAfterRefusal(p.bestKeys, err)
+		p = g.planPrefix(p.costs, maxKeys, mayJoin)
 		if err == errConflict {
 			g.stride.TxnKeys = max(maxKeys, minTxnKeys)
 		}
-		p = g.planPrefix(p.costs, maxKeys, mayJoin)
+		if err == errConflict && p.best == 0 {
+			separate = min(separate, g.backOff())
+		}
 	}
 
-	g.stride.WithoutTxn = planned
+	g.stride.WithoutTxn = separate
 	return 0
+}
+
+// backOff returns how many commands run separately after the shortest transaction has met a
+// conflict. The number is random, so that pipelines on the same keys do not meet again.
+func (g *group) backOff() int {
+	g.stride.Backoff = min(max(2*g.stride.Backoff, minTxnKeys), maxTxnKeys)
+	return g.stride.Backoff + rand.N(g.stride.Backoff)
 }
 
 // keysAfterRefusal returns the limit for the attempt after one that has written nothing.

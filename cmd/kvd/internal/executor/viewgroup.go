@@ -40,6 +40,7 @@ func (x *Executor) newViewGroup(ctx context.Context, b frontend.Batch,
 	if s.Width == frontend.MaxConcurrent { // nothing is known about the values yet
 		v.list.MaxKeys = cmp.Or(s.SnapshotKeys, frontend.MaxPipeline)
 	}
+	v.list.IsOrdered = isOrdered
 	v.list.IsSnapshot = isOrdered && x.isLinearizable()
 	isWhole := b.ListReads(&v.list)
 

@@ -15,9 +15,10 @@ type ReadList struct {
 	// happen in order.
 	HasRepeatedTag bool
 
-	// The executor sets these. IsSnapshot means that all keys are read as of one moment.
-	MaxKeys    int
-	IsSnapshot bool
+	// The executor sets these. IsOrdered means that the reads keep their order, and IsSnapshot that
+	// they are of one moment too. An ordered list is a snapshot if its bucket has any.
+	MaxKeys               int
+	IsOrdered, IsSnapshot bool
 
 	// indexes has the first key of each hash tag under the hash of that tag, and every other key
 	// under its own hash. A collision can only make a key unknown.

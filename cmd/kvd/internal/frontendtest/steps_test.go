@@ -272,3 +272,29 @@ func TestMultiplexedConnectionsShareTheCommitsOfHotKeys(t *testing.T) {
 		}
 	})
 }
+
+// Ever shorter transactions meet a conflict, down to the shortest. All other commands then ran one by one.
+func TestConflictsDoNotEndTheTransactionsOfALongPipeline(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const commands, conflicts = 250, 4
+		var transactions, writes atomic.Int64
+		p := startCluster(t, 1, 1, func(_ int, call storeCall) *fault {
+			if !call.isWrite {
+				return nil
+			}
+			if writes.Add(1); call.method == "Transact" && transactions.Add(1) <= conflicts {
+				return &fault{conflicts: true}
+			}
+			return nil
+		}).process(0)
+		conn := p.dial(viaRedis)
+		conn.expectPipeline(t, series(commands, "SET k# 0 => OK")...)
+		transactions.Store(0)
+		writes.Store(0)
+		conn.expectPipeline(t, series(commands, "INCR k# => 1")...)
+		if transactions.Load() <= conflicts || writes.Load() > commands/4 {
+			t.Errorf("%d writes, of which %d were transactions", writes.Load(), transactions.Load())
+		}
+	})
+}
