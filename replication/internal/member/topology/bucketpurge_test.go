@@ -111,7 +111,7 @@ func TestMissedDeletePreventsPurge(t *testing.T) {
 	mustSet(t, s, version.Linearizable) // the read has repaired the replica
 }
 
-// The message of a put arrives when the bucket has its first rule again. Its coordinator still waits for it.
+// The last message of a put arrives when the bucket has its first rule again. Its coordinator still waits for it.
 func TestDelayedWriteDoesNotOutlivePurge(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
@@ -119,17 +119,16 @@ func TestDelayedWriteDoesNotOutlivePurge(t *testing.T) {
 	from, to := s.Nodes[0], s.Nodes[2]
 	var delayed []byte
 	s.OnSend = func(n *sim.Node, message []byte) {
-		if n == to && bytes.Contains(message, []byte("b/key")) {
+		if n == to && bytes.Contains(message, []byte("delayed value")) {
 			delayed = bytes.Clone(message)
 		}
 	}
 	s.Net.Cut(from.Name, to.Name)
 	put := putOf("b/key")
-	put.Level = ring.All
+	put.Level, put.Value = ring.All, []byte("delayed value")
 	s.Send(from, put, 20*time.Second, func([]byte) {})
 	s.RunFor(10 * time.Millisecond)
 	s.Net.Heal()
-	s.OnSend = nil
 
 	mustCall(t, s, s.Nodes[1], deleteOf("b/key"))
 	for _, rule := range []version.Policy{version.Linearizable, version.KeepSiblings} {
