@@ -29,8 +29,6 @@ type wait struct {
 	// These belong to the session, and are times by clock. All input that had arrived by emptiedAt
 	// has been read, and all that had arrived by servedUntil has been executed.
 	emptiedAt, servedUntil time.Duration
-	// hasRunUnawaited means that the wait has included commands that expect NoReplies.
-	hasRunUnawaited bool
 }
 
 var epoch = time.Now()
@@ -40,11 +38,6 @@ func clock() time.Duration { return time.Since(epoch) }
 // BeginWait records that commands have been read. It continues a wait that has not ended.
 func (c *Conn) BeginWait() {
 	w := &c.wait
-	w.hasRunUnawaited = (w.hasRunUnawaited && w.began != 0) || c.expects() == NoReplies
-	// The last commands of a quiet load may await a reply, but have none to test its client with.
-	if w.hasRunUnawaited && c.expects() == AllReplies {
-		c.ExpectReplies(SomeReplies)
-	}
 	if w.began != 0 {
 		return
 	}

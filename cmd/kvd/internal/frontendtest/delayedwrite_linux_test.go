@@ -324,6 +324,24 @@ func TestQuietLoadOfAHalfClosedScriptRunsToItsEnd(t *testing.T) {
 	exchange{reply: "MN\r\n"}.expect(script)
 }
 
+func TestAwaitedWriteBehindANoreplyWriteUndoesNothing(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	store, s := startHeldStore(t, transport{protocol: viaMemcached})
+	impatient := s.dial(t)
+	impatient.Send("set slow 0 0 1 noreply\r\nv\r\n")
+	<-store.held
+	impatient.Send("set key 0 0 3\r\nold\r\n")
+	time.Sleep(timeout)
+	_ = impatient.Conn.Close()
+
+	other := s.dial(t)
+	exchange{"set key 0 0 3\r\nnew\r\n", "STORED\r\n"}.run(other)
+	close(store.release)
+	await(t, "the end of the session", func() bool { return openConnections(other) == 1 })
+	exchange{"get key\r\n", "VALUE key 0 3\r\nnew\r\n"}.run(other)
+}
+
 func connectedClients(c *storetest.Terminal) (n int) {
 	c.Send("INFO clients\r\nPING\r\n")
 	for {

@@ -21,6 +21,8 @@ type session struct {
 	caller   frontend.Caller
 	hasBegun bool // a command with keys has been parsed while the client had access
 	usesNoop bool // the client has sent a no-op, which is how it waits for quiet commands
+	// hasQuietLoad means that quiet writes have begun although no reply was expected.
+	hasQuietLoad bool
 	// shortage is a command that has lacked memory, and whose rest is being discarded. Its error
 	// waits for that, so that the input which the client has sent behind it can be told from a
 	// retry.
@@ -160,19 +162,24 @@ func (s *session) take() error {
 // such a client can time out, so only its writes may be refused after it has closed the connection;
 // see package abandon.
 func (s *session) noteExpectedReplies() {
-	expects, hasNoreply := false, false
+	expects, hasNoreply, hasUnawaited := false, false, false
 	for i := range s.Requests {
 		q := &s.Requests[i]
-		s.usesNoop = s.usesNoop || q.server == noopCommand
+		if q.server == noopCommand && !s.usesNoop {
+			s.usesNoop = true
+			q.endsQuietLoad = s.hasQuietLoad
+		}
 		// A quiet write has no reply if it succeeds, so its client waits only if it sends a no-op.
 		isUnawaited := q.isQuiet && q.verb != verbGet && !s.usesNoop
 		isAwaited := !q.isNoreply && !isUnawaited && q.server != quitCommand
 		expects = expects || isAwaited
-		hasNoreply = hasNoreply || q.isNoreply
+		hasNoreply = hasNoreply || q.isNoreply || q.endsQuietLoad
+		hasUnawaited = hasUnawaited || isUnawaited
 	}
 
 	switch {
 	case !expects:
+		s.hasQuietLoad = s.hasQuietLoad || hasUnawaited
 		s.Client.ExpectReplies(abandon.NoReplies)
 	case hasNoreply:
 		s.Client.ExpectReplies(abandon.SomeReplies)
