@@ -125,7 +125,7 @@ func TestUpdatesOfOneKey(t *testing.T) {
 
 // Calls that write nothing must not queue, and each of the others must take one round trip.
 func TestBuyersOfOneItemDoNotTimeOutAtADistantNode(t *testing.T) {
-	for _, stock := range []int{0, 10, 200} {
+	for stock, o := range map[int]WriteOptions{0: {}, 10: {}, 200: {}, 150: {TTL: time.Hour}} {
 		synctest.Test(t, func(t *testing.T) {
 			const buyers = 1000
 			r, c := newRegisters(t, "a")
@@ -140,13 +140,13 @@ func TestBuyersOfOneItemDoNotTimeOutAtADistantNode(t *testing.T) {
 			began := time.Now()
 			for range buyers {
 				all.Go(func() {
-					_, err := c.Update(t.Context(), key, func(old []byte) ([]byte, error) {
+					_, err := c.UpdateWith(t.Context(), key, func(old []byte) ([]byte, error) {
 						left, _ := strconv.Atoi(string(old))
 						if clear(old); left == 0 { // the value belongs to the caller
 							return nil, soldOut
 						}
 						return fmt.Append(nil, left-1), nil
-					})
+					}, o)
 					if err == nil {
 						sold.Add(1)
 					} else if err != soldOut {
@@ -169,7 +169,7 @@ func TestUpdateSeesNoStateFromBeforeItsCall(t *testing.T) {
 	writer, waiting := all.join(key), all.join(key)
 	write := writer.beginWrite()
 	late := all.join(key)
-	writer.report(write, wire.Outcome{Version: 7})
+	writer.report(write, sharedState{Outcome: wire.Outcome{Version: 7}})
 	if state, ok := waiting.latestState(); !ok || state.Version != 7 {
 		t.Errorf("a call from before the write gets %v, %v", state, ok)
 	}

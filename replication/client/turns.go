@@ -28,8 +28,20 @@ type turnQueue struct {
 	// Under turns.mu:
 	callers   int
 	lastWrite int
-	state     wire.Outcome
+	state     sharedState
 	stateOf   int // the write that has reported state, or 0
+}
+
+// sharedState is the state of a key after a write.
+type sharedState struct {
+	wire.Outcome
+	lacksExpiry bool // the node has determined the expiry time
+}
+
+// replaces reports whether a call should continue with s instead of the state that it has read.
+func (s sharedState) replaces(read wire.Outcome, needsExpiry bool) bool {
+	mayBeNewer := s.Version > read.Version || (s.Version == 0 && read.Version != 0)
+	return mayBeNewer && !(needsExpiry && s.lacksExpiry)
 }
 
 // turn is the place of one call in a turnQueue.
@@ -78,7 +90,7 @@ func (t *turn) await(ctx context.Context) error {
 }
 
 // latestState returns a state that the key has had during the call, if another call knows one.
-func (t *turn) latestState() (state wire.Outcome, ok bool) {
+func (t *turn) latestState() (state sharedState, ok bool) {
 	t.turns.mu.Lock()
 	defer t.turns.mu.Unlock()
 	if t.queue.stateOf <= t.earlierWrites {
@@ -98,7 +110,7 @@ func (t *turn) beginWrite() int {
 }
 
 // report records the state that a write has found or left.
-func (t *turn) report(write int, state wire.Outcome) {
+func (t *turn) report(write int, state sharedState) {
 	t.turns.mu.Lock()
 	defer t.turns.mu.Unlock()
 	if q := t.queue; q.callers > 1 && write > q.stateOf {
