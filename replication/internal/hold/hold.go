@@ -135,7 +135,8 @@ func (t *Table) admitRead(r *Request, txn *wire.Txn, now time.Duration) (time.Du
 
 	for _, k := range r.queues {
 		lapses := 0
-		if k.isOfRead { // it has not been released
+		// A read that asks for a long hold is sure to write.
+		if isLapsed := k.isOfRead; isLapsed && txn.HoldMillis == 0 {
 			lapses = min(k.lapses+1, maxLapses)
 		}
 		k.hold = hold{since: now, until: now + r.Length, isOfRead: true, reading: r, lapses: lapses}
@@ -188,6 +189,7 @@ func (t *Table) renew(txn *wire.Txn, now, length time.Duration) {
 	for name := range txn.Keys() {
 		if k := t.keyOf(name); k.until > now {
 			k.extend(now + length)
+			k.lapses = 0
 		} else if k.isUnused(now) {
 			k.hold = hold{since: now, until: now + length}
 		}

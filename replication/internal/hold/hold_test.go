@@ -113,8 +113,12 @@ func TestReadsThatNoWriteFollowsStopWaiting(t *testing.T) {
 		s.runs(s.reader("a"), 1, nil)
 	}
 
+	// A holder that renews its turn is still at work.
+	s.runs(s.newClient(&wire.Txn{Hold: true, Checks: []wire.Check{atVersion("a", 1)}}), 0, nil)
+	next := s.reader("a")
+	s.waits(next, Time)
 	s.runs(s.writer("a", atVersion("a", 1)), 0, nil)
-	s.runs(s.reader("a"), 2, nil)
+	s.runs(next, 2, nil)
 	s.waits(s.reader("a"), Time)
 }
 
