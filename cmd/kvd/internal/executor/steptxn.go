@@ -3,7 +3,6 @@ package executor
 import (
 	"cmp"
 	"errors"
-	"math/rand/v2"
 	"slices"
 
 	"kvd/cmd/kvd/internal/frontend"
@@ -17,7 +16,7 @@ const (
 	minTxnCommands = 4
 	maxTxnKeys     = 16 << 10
 	// After a conflict, a connection divides the keys of its transactions by conflictShrink. Once
-	// one of minTxnKeys has met a conflict too, the next commands run separately; see backOff.
+	// one of minTxnKeys has met a conflict too, its commands run separately.
 	conflictShrink = 4
 	minTxnKeys     = 8
 )
@@ -97,7 +96,6 @@ func (g *group) runTransaction() (done int) {
 		s := g.sequenceOf(p.best)
 		n, err := g.commitStep(s, p)
 		if err == nil || frontend.IsInDoubt(err) {
-			g.stride.Backoff /= 2
 			g.bytes = s.bytes
 			for i := range n {
 				g.errs[i] = err
@@ -110,24 +108,15 @@ func (g *group) runTransaction() (done int) {
 			g.commands[i].Options.Meter.DropAttempt()
 		}
 		maxKeys := keysAfterRefusal(p.bestKeys, err)
-		p = g.planPrefix(p.costs, maxKeys, mayJoin)
 		if err == errConflict {
 			g.stride.TxnKeys = max(maxKeys, minTxnKeys)
+			separate = p.best // the later commands may have no conflict
 		}
-		if err == errConflict && p.best == 0 {
-			separate = min(separate, g.backOff())
-		}
+		p = g.planPrefix(p.costs, maxKeys, mayJoin)
 	}
 
 	g.stride.WithoutTxn = separate
 	return 0
-}
-
-// backOff returns how many commands run separately after the shortest transaction has met a
-// conflict. The number is random, so that pipelines on the same keys do not meet again.
-func (g *group) backOff() int {
-	g.stride.Backoff = min(max(2*g.stride.Backoff, minTxnKeys), maxTxnKeys)
-	return g.stride.Backoff + rand.N(g.stride.Backoff)
 }
 
 // keysAfterRefusal returns the limit for the attempt after one that has written nothing.

@@ -16,8 +16,6 @@ type Stride struct {
 	// WithoutSnapshot and WithoutTxn are the numbers of next commands that do not share a snapshot,
 	// or a transaction across hash tags, because one has failed or would not pay.
 	WithoutSnapshot, WithoutTxn int
-	// Backoff is the least WithoutTxn after the last conflict. It doubles with each further one.
-	Backoff int
 	// HasReplies means that a command of the pipeline is complete. Its reply lets the node test
 	// whether the client has gone while the next step waits; see package abandon.
 	HasReplies bool

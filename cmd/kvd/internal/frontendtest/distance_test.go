@@ -44,13 +44,13 @@ func TestKeysOfAGatShareRoundTrips(t *testing.T) {
 		conn := c.process(1).dial(viaMemcached)
 		expectRoundTrips(t, 30, func() {
 			conn.send("gat 100 " + strings.Join(series(100, "k#"), " ") + "\r\n")
-			for range 2 * 100 {
-				conn.readLine()
-			}
-			if end := conn.readLine(); end != "END" {
-				t.Errorf("the reply ends with %q", end)
+			for want := range strings.SplitSeq(strings.Join(series(100, "VALUE k# 0 1;v;"), "")+"END", ";") {
+				if got := conn.readLine(); got != want {
+					t.Fatalf("got %q, want %q", got, want)
+				}
 			}
 		})
+		c.process(2).dial(viaRedis).expectPipeline(t, series(100, "TTL k# => 9")...) // from 90 to 99 seconds
 	})
 }
 
@@ -62,5 +62,9 @@ func TestPipelinedReadsOfSeveralKeysShareRoundTripsInAnyBucket(t *testing.T) {
 		conn := f.dial(viaRedis)
 		conn.expectPipeline(t, series(100, "SET a# v => OK")...)
 		expectRoundTrips(t, 10, func() { conn.expectPipeline(t, series(100, "EXISTS a# b# => 1")...) })
+
+		// A union needs a snapshot, which this bucket does not have.
+		alone := conn.pipeline("SUNION x y").replies[0].text
+		conn.expectPipeline(t, "GET a1 => v", "SUNION x y => "+alone, "GET a2 => v")
 	})
 }

@@ -2,13 +2,14 @@ package redis
 
 import "kvd/cmd/kvd/internal/frontend"
 
-// ListReads implements frontend.Batch. A command on several keys may need a snapshot, and gets one
-// of its own if the list is not ordered, or is too short.
+// ListReads implements frontend.Batch. A command on several keys runs by itself if it may need a
+// snapshot that the list is not, or if the list is too short.
 func (b *batch) ListReads(list *frontend.ReadList) (isWhole bool) {
 	for b.reads = 0; b.reads < len(b.reqs); b.reads++ {
 		r := &b.reqs[b.reads]
 		first, last := r.keys.span(r.args)
-		if r.flags&(writes|linearizable|scripted) != 0 || (first < last && !list.IsOrdered) {
+		suffices := first >= last || list.IsSnapshot || (list.IsOrdered && r.flags&isolated == 0)
+		if r.flags&(writes|linearizable|scripted) != 0 || !suffices {
 			return false
 		}
 		if len(list.Keys)+last-first >= list.MaxKeys {
