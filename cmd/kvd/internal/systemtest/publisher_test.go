@@ -28,7 +28,7 @@ type publisherLoad struct {
 }
 
 // publisher writes the editions 1, 2 and so on. An edition is one pipeline, which sets the key data, then the key flag,
-// and then the keys left and right in one command.
+// and then the keys left and right in one command. Every other one is long enough to share a transaction.
 type publisher struct {
 	data, flag, left, right string
 
@@ -79,7 +79,10 @@ func (l *publisherLoad) publish(p *publisher, r *rand.Rand) error {
 	}
 	pipeline := fmt.Sprintf("SET %[2]s %[1]d\r\nSET %[3]s %[1]d\r\nMSET %[4]s %[1]d %[5]s %[1]d\r\n",
 		edition, p.data, p.flag, p.left, p.right)
-	if _, err := l.send(r, pipeline, 3); err != nil {
+	for i := range edition % 2 * 6 {
+		pipeline = fmt.Sprintf("SET %s-draft%d %d\r\n", p.data, i, edition) + pipeline
+	}
+	if _, err := l.send(r, pipeline, strings.Count(pipeline, "\n")); err != nil {
 		return err
 	}
 	p.acknowledged.Store(edition)
