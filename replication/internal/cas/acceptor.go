@@ -179,6 +179,12 @@ func (p *AcceptorState) Copy(r *Record, gen uint64, stored At) bool {
 	return true
 }
 
+// NotePurge raises the purge generation to the version of a tombstone that is being purged. A key
+// without a record has thus had no version above the generation; see attempt.Search.IsNotApplied.
+func (p *AcceptorState) NotePurge(tombstone *Record) {
+	p.Gen = max(p.Gen, uint64(tombstone.Version))
+}
+
 // MergeFrom merges the promise and the purge generation of another owner into p, when that owner's
 // records are streamed to this acceptor. last is the highest position among those records, which do
 // not count as votes.

@@ -20,7 +20,8 @@
 //   - An acceptor votes for a record by storing the leader's proposal of it. A record is chosen
 //     once a quorum has voted for it.
 //   - To purge a tombstone is to remove it once every owner has it. Each purge raises the purge
-//     generation, by which acceptors recognize messages that were delayed past it.
+//     generation, by which acceptors recognize messages that were delayed past it. The generation
+//     is also at least the version of each purged tombstone.
 //   - A floor is a position at or below which all records with one key prefix count as deleted; see
 //     package floor. Floors serve the evictions of a cache bucket, and flushes. A flush is a
 //     command such as FLUSHDB that deletes all keys with a prefix, and is unrelated to a memtable

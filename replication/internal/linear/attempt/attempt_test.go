@@ -23,7 +23,7 @@ func TestSearch(t *testing.T) {
 		note(13, State{Version: 12}, 4), // proposed, but not chosen
 		note(20, State{Version: 12}),
 		note(31, State{Version: 30}), // 30 has no note
-		note(41, State{Gen: 7}), note(42, State{Gen: 8}),
+		note(41, State{Gen: 7}), note(42, State{Gen: 10}), note(43, State{Gen: 11}),
 	} {
 		s.Add(3, n, 1000)
 	}
@@ -38,13 +38,16 @@ func TestSearch(t *testing.T) {
 		"a key that has not changed":         {9, 5, "not applied"},
 		"a gap":                              {9, 31, "unknown"},
 		"a new key":                          {9, 41, "not applied"},
-		"a key that may have been purged":    {9, 42, "unknown"},
+		"a purge of older tombstones":        {9, 42, "not applied, unless version 1.2 has purged"},
+		"a key that may have been purged":    {9, 43, "unknown"},
 	} {
 		search := Search{ID: x.id, Ticket: Ticket{At: 10, Gen: 7}, At: State{Version: x.version}}
 		s.Follow(3, &search, new(Results))
 		got := "unknown"
-		if search.IsNotApplied() {
+		if search.IsNotApplied(false) {
 			got = "not applied"
+		} else if search.IsNotApplied(true) {
+			got = "not applied, unless version 1.2 has purged"
 		} else if search.IsFound && bytes.Equal(search.Response, []byte{byte(x.id)}) {
 			got = "applied"
 		}
@@ -65,7 +68,7 @@ func TestStoreKeepsRecentNotesWithinItsLimit(t *testing.T) {
 	}
 	for id, isKept := range map[uint64]bool{950: true, 500: false} {
 		search := Search{ID: id, Ticket: Ticket{At: 1}, At: State{Version: 1000}}
-		if s.Follow(0, &search, new(Results)); search.IsFound != isKept || search.IsNotApplied() {
+		if s.Follow(0, &search, new(Results)); search.IsFound != isKept || search.IsNotApplied(true) {
 			t.Errorf("attempt %d: %+v", id, search)
 		}
 	}

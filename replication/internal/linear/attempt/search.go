@@ -24,10 +24,14 @@ type Search struct {
 func (s *Search) IsOver() bool { return s.IsFound || s.At.Version <= s.Ticket.At }
 
 // IsNotApplied reports whether the search proves that the attempt was not applied. It does not if
-// the chain ends at a key without a record, and tombstones have been purged since the ticket. The
-// attempt may then have been applied, and its value deleted and purged.
-func (s *Search) IsNotApplied() bool {
-	mayBePurged := s.At.Version == 0 && s.At.Gen > s.Ticket.Gen
+// the chain ends at a key without a record, and a tombstone from after the ticket may have been
+// purged. The attempt may then have been applied, and its value deleted and purged.
+//
+// genCoversVersions means that no purged tombstone has a version above the purge generation.
+// Version 1.2 does not ensure that, so beside it any purge since the ticket counts.
+func (s *Search) IsNotApplied(genCoversVersions bool) bool {
+	areOlder := genCoversVersions && s.At.Gen <= s.Ticket.At
+	mayBePurged := s.At.Version == 0 && s.At.Gen > s.Ticket.Gen && !areOlder
 	return s.IsOver() && !s.IsFound && !mayBePurged
 }
 

@@ -63,6 +63,8 @@ func (r *Replica) purgeKeys(step *BucketStep, part ring.Partition, entries []Ent
 
 	var b lsm.Batch
 	var changes []change
+	state := &r.acceptor.parts[part]
+	promise := state.promise
 	hasRecords := false
 	for _, e := range entries {
 		old, data, err := st.read(part, e.Key)
@@ -73,8 +75,10 @@ func (r *Replica) purgeKeys(step *BucketStep, part ring.Partition, entries []Ent
 			continue
 		}
 
-		_, isRecord := cas.RecordOf(old)
-		hasRecords = hasRecords || isRecord
+		if rec, isRecord := cas.RecordOf(old); isRecord {
+			hasRecords = true
+			promise.NotePurge(&rec)
+		}
 		b.Delete(DataKey(part, e.Key))
 		st.updateIndexes(&b, part, e.Key, &old, &version.Object{})
 		changes = append(changes, change{key: e.Key, old: old})
@@ -84,10 +88,8 @@ func (r *Replica) purgeKeys(step *BucketStep, part ring.Partition, entries []Ent
 	}
 
 	// The purge generation is the revision of absent keys, which must not repeat.
-	state := &r.acceptor.parts[part]
-	promise := state.promise
 	if hasRecords {
-		promise.Gen++
+		promise.Gen = max(promise.Gen, state.promise.Gen+1)
 		r.acceptor.putPromise(&b, part, &promise)
 	}
 

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/invariants"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -388,7 +389,7 @@ func (ti *tombstoneIndex) check(w *Work, c *Confirmation) error {
 }
 
 // PurgeTombstones returns the job that deletes those of the tombstones that are unchanged. If they
-// include Paxos records, it raises the acceptor's purge generation to gen.
+// include Paxos records, it raises the acceptor's purge generation to at least gen.
 func PurgeTombstones(part ring.Partition, tombstones []Entry, gen uint64,
 	done func(purged int)) *Work {
 	run := func(r *Replica, w *Work) error { return r.tombstones.purge(w, gen) }
@@ -419,6 +420,9 @@ func (ti *tombstoneIndex) purge(w *Work, gen uint64) error {
 			}
 			if len(old.Clock) == 0 || old.Digest() != e.Digest || !isPurgeable(e.Key, &old) {
 				continue
+			}
+			if rec, isRecord := cas.RecordOf(old); isRecord && ti.objects.isPaxos(e.Key) {
+				promise.NotePurge(&rec)
 			}
 			b.Delete(DataKey(w.Part, e.Key))
 			ti.objects.updateIndexes(b, w.Part, e.Key, &old, &version.Object{})
