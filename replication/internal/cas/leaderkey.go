@@ -24,7 +24,7 @@ import (
 // writes of a contended key thus share one round trip.
 //
 // An acceptor has voted for a record if it got the record from an Accept, and not from a repair.
-// The purge generation is a counter that rises whenever tombstones are purged; see handleLearned.
+// The purge generation is a number that rises whenever tombstones are purged; see handleLearned.
 //
 // The leader also keeps two things that this file uses. Leader.commits executes transactions
 // through the commit record (see the package comment). Leader.store tracks for which keys the local

@@ -95,6 +95,7 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 		if a := &c.attempt; !a.IsInquiry {
 			a.ID = c.random.Uint64() | 1 // never 0
 			a.Ticket = to.Tickets.Get(ring.PartitionOf(op.Key))
+			a.HasNewFeatures = to.HasNewFeatures
 		}
 		c.attempt.WantsAll = to.Peer.Tickets.IsDue(now)
 		sent.Attempt = c.attempt.AppendTo(make([]byte, 0, attempt.MaxBytes))

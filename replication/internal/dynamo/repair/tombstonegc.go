@@ -26,7 +26,7 @@ import (
 //
 // The time between the checks is the grace period. A cache bucket has a shorter one, because it
 // evicts a key for each new one and would fill its disk with tombstones. That is safe because a
-// cache is linearizable. Its messages carry a purge generation, a counter of the partition that
+// cache is linearizable. Its messages carry a purge generation, a number of the partition that
 // each purge raises (see package cas), by which late ones are rejected. The period then only has to
 // outlast a scan, which would return a deleted value if it merged a page from before the first
 // check with one from after the purge.

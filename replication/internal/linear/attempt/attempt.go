@@ -34,6 +34,9 @@ type Attempt struct {
 	IsInquiry bool
 	// WantsAll asks for the tickets of all partitions that the responding node leads.
 	WantsAll bool
+	// HasNewFeatures means that ring.HasNewFeatures was true before the attempt; see
+	// [Search.IsNotApplied].
+	HasNewFeatures bool
 
 	// An invocation, such as a Redis script, commits its changes with a transaction. Invocations
 	// holds the ID and response (see AppendWrite) of each invocation that this transaction commits,
@@ -49,6 +52,7 @@ const (
 	flagInquiry = 1 << iota
 	flagWantsAll
 	flagUsesCommitRecord
+	flagHasNewFeatures
 	flagsKnown = 1<<iota - 1
 )
 
@@ -70,6 +74,9 @@ func (a *Attempt) AppendTo(dst []byte) []byte {
 	if a.UsesCommitRecord {
 		flags |= flagUsesCommitRecord
 	}
+	if a.HasNewFeatures {
+		flags |= flagHasNewFeatures
+	}
 	dst = binary.LittleEndian.AppendUint64(append(dst, wire.AttemptMarker, flags), a.ID)
 	return append(a.Ticket.appendTo(dst), a.Invocations...)
 }
@@ -85,7 +92,8 @@ func Decode(b []byte) (Attempt, error) {
 	flags := d.Byte()
 	a := Attempt{ID: d.Fixed64(), Ticket: Ticket{d.Uvarint(), d.Uvarint()},
 		IsInquiry: flags&flagInquiry != 0, WantsAll: flags&flagWantsAll != 0,
-		UsesCommitRecord: flags&flagUsesCommitRecord != 0}
+		UsesCommitRecord: flags&flagUsesCommitRecord != 0,
+		HasNewFeatures:   flags&flagHasNewFeatures != 0}
 	a.Invocations = d.Rest
 
 	isHeadValid := d.Reason == "" && marker == wire.AttemptMarker && a.ID != 0 &&

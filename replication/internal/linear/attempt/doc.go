@@ -17,7 +17,7 @@
 //     see [Search]. If the ID is on that chain, it returns the noted response. If it is not, the
 //     attempt was not applied. A gap leaves the outcome unknown, so losing notes is always safe.
 //   - A chain may end at a key without a record only if the partition has purged no tombstone
-//     from after the ticket, and no floor has removed such a record.
+//     from after the ticket, and no floor has removed such a record; see [Search.IsNotApplied].
 //   - A transaction on several keys is noted on the chain of the commit record.
 //   - An invocation, such as a Redis script, writes through a transaction that has its ticket and
 //     its response. That is noted on the chain of the invocation's key or of the commit record.

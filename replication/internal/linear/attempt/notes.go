@@ -17,7 +17,7 @@ import (
 // This file encodes, stores and follows notes. Each note links a version of a key to the version
 // that it replaced, and lists the attempts whose writes made it. The notes of a key thus form a
 // chain, which a [Search] follows backward to find an attempt. A missing note is a gap in the
-// chain, and leaves the outcome of the attempt unknown. The purge generation is a counter of a
+// chain, and leaves the outcome of the attempt unknown. The purge generation is a number of a
 // partition that rises whenever tombstones are purged; see package cas.
 
 // State identifies the state of a key: its version or, if that is 0 because the key has no record,

@@ -27,8 +27,8 @@ func (s *Search) IsOver() bool { return s.IsFound || s.At.Version <= s.Ticket.At
 // the chain ends at a key without a record, and a tombstone from after the ticket may have been
 // purged. The attempt may then have been applied, and its value deleted and purged.
 //
-// genCoversVersions means that no purged tombstone has a version above the purge generation.
-// Version 1.2 does not ensure that, so beside it any purge since the ticket counts.
+// genCoversVersions means that each purge since the attempt has raised the generation to the
+// versions of its tombstones. Version 1.2 does not, so beside it any purge since the ticket counts.
 func (s *Search) IsNotApplied(genCoversVersions bool) bool {
 	areOlder := genCoversVersions && s.At.Gen <= s.Ticket.At
 	mayBePurged := s.At.Version == 0 && s.At.Gen > s.Ticket.Gen && !areOlder

@@ -110,9 +110,9 @@ func (s *Set) LastRemoved(key []byte) (at uint64) {
 // Generation returns a number that changes with each raise of a floor.
 //
 // A key without a record has no version, so its revision is derived from the purge generation, plus
-// this number. A key that was written and then evicted thus has another revision than before. A
-// different purge generation must not cancel out a raise in that sum, so each raise adds 2^24,
-// which exceeds any difference between the purge generations of two acceptors.
+// this number. A key that was written and then evicted thus has another revision than before.
+// Clients get that sum only from a leader, for which neither term ever decreases. The shift must
+// stay that of version 1.2, whose leaders give out revisions too.
 func (s *Set) Generation() uint64 { return s.Changes << 24 }
 
 // The value of a commit record is a set followed by the writes. An empty set takes no bytes. The

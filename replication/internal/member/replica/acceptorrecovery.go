@@ -11,7 +11,7 @@ import (
 
 // Paxos records are not copied like other objects, for two reasons. A record from another owner is
 // not a vote of this acceptor. And its key may have been deleted and purged here in the meantime.
-// Streams and hints therefore carry the sender's purge generation, a counter of the partition that
+// Streams and hints therefore carry the sender's purge generation, a number of the partition that
 // each purge of tombstones raises. An acceptor keeps its generation in its promise
 // (cas.AcceptorState), the Paxos state of the partition. Records arrive in two ways:
 //

@@ -27,7 +27,7 @@ import (
 //     receiver can compare them with its own.
 //
 // Paxos records travel with the sender's promise, its Paxos state for the partition. The promise
-// includes the purge generation, a counter that each purge of tombstones raises. See
+// includes the purge generation, a number that each purge of tombstones raises. See
 // acceptorrecovery.go for how the receiver uses them.
 
 const (
