@@ -21,7 +21,7 @@ type session struct {
 	caller   frontend.Caller
 	hasBegun bool // a command with keys has been parsed while the client had access
 	usesNoop bool // the client has sent a no-op, which is how it waits for quiet commands
-	// hasQuietLoad means that quiet writes have begun although no reply was expected.
+	// hasQuietLoad means that the last commands have had quiet writes, and expected no reply.
 	hasQuietLoad bool
 	// shortage is a command that has lacked memory, and whose rest is being discarded. Its error
 	// waits for that, so that the input which the client has sent behind it can be told from a
@@ -177,9 +177,9 @@ func (s *session) noteExpectedReplies() {
 		hasUnawaited = hasUnawaited || isUnawaited
 	}
 
+	s.hasQuietLoad = !expects && (s.hasQuietLoad || hasUnawaited)
 	switch {
 	case !expects:
-		s.hasQuietLoad = s.hasQuietLoad || hasUnawaited
 		s.Client.ExpectReplies(abandon.NoReplies)
 	case hasNoreply:
 		s.Client.ExpectReplies(abandon.SomeReplies)
