@@ -27,8 +27,8 @@ type request struct {
 	// isNoreply omits every reply. If a valid command fails, the session closes the connection
 	// instead; see isLoss.
 	isNoreply bool
-	// endsQuietLoad marks the first no-op after such a load. The writes just before it run as the
-	// earlier ones did, because they leave no reply with which to test the client.
+	// endsQuietLoad marks the first no-op, if quiet writes have begun before it was read. Those in
+	// its own batch run as they did, because they leave no reply with which to test the client.
 	endsQuietLoad bool
 	// returnsLoss makes ExecuteBatches return the failure of a valid command, instead of replying
 	// with it; see setLarge.
