@@ -103,7 +103,8 @@ func WithVersionedResult(ctx, invocation context.Context,
 // and whose first key is key. The attempt has the latest of their positions, and carries their
 // responses for later inquiries. ok is false if the invocations belong to different rounds.
 func (r *invocationResult) commitAttempt(key []byte) (a attempt.Attempt, ok bool) {
-	a = attempt.Attempt{ID: rand.Uint64() | 1, Ticket: r.Ticket} // the ID is never 0
+	// The ID is never 0. Each invocation precedes the commit, and so does its feature level.
+	a = attempt.Attempt{ID: rand.Uint64() | 1, Ticket: r.Ticket, HasNewFeatures: r.HasNewFeatures}
 	for ; r != nil; r = r.next {
 		if cas.At(r.At).Round() != cas.At(a.At).Round() {
 			return a, false

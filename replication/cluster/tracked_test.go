@@ -12,6 +12,7 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/client"
+	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -25,6 +26,18 @@ func TestInvocationSurvivesTheFailureOfItsLeader(t *testing.T) {
 			t.Run(fmt.Sprint(counter, " ", moment), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) { testInvocationFailover(t, invoked, counter, moment) })
 			})
+		}
+	}
+}
+
+// Without the level, any purge since the ticket would leave a commit to a new key in doubt.
+func TestCommitOfAnInvocationKeepsItsFeatureLevel(t *testing.T) {
+	for _, hasNewFeatures := range []bool{false, true} {
+		key, sent := []byte("atomic/new"), attempt.Attempt{ID: 1, HasNewFeatures: hasNewFeatures}
+		_, invocation := withAttempt(t.Context(), key, sent.AppendTo(nil))
+		commit, ok := (&invocationResult{trackedInvocation: invocation}).commitAttempt(key)
+		if !ok || commit.HasNewFeatures != hasNewFeatures {
+			t.Errorf("the commit of %+v is %+v, %v", sent, commit, ok)
 		}
 	}
 }
