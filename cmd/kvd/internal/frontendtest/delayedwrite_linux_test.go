@@ -324,6 +324,21 @@ func TestQuietLoadOfAHalfClosedScriptRunsToItsEnd(t *testing.T) {
 	exchange{reply: "MN\r\n"}.expect(script)
 }
 
+// The get misses, so it has no reply by which the node could test whether the script still reads.
+func TestQuietGetDoesNotEndAQuietLoad(t *testing.T) {
+	testform.Slow(t)
+	t.Parallel()
+	store, s := startHeldStore(t, transport{protocol: viaMemcached})
+	script := s.dial(t)
+	script.Send("mg missing v q\r\nms slow 1 q\r\nv\r\n")
+	<-store.held
+	script.Send("ms last 1 q\r\nv\r\nmn\r\n")
+	time.Sleep(timeout)
+	_ = closeWrite(script.Conn)
+	close(store.release)
+	exchange{reply: "MN\r\n"}.expect(script)
+}
+
 func TestAwaitedWriteBehindANoreplyWriteUndoesNothing(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()

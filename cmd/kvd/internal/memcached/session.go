@@ -21,7 +21,7 @@ type session struct {
 	caller   frontend.Caller
 	hasBegun bool // a command with keys has been parsed while the client had access
 	usesNoop bool // the client has sent a no-op, which is how it waits for quiet commands
-	// hasQuietLoad means that the last commands have had quiet writes, and expected no reply.
+	// hasQuietLoad means that the last commands have had quiet writes, and no certain reply.
 	hasQuietLoad bool
 	// shortage is a command that has lacked memory, and whose rest is being discarded. Its error
 	// waits for that, so that the input which the client has sent behind it can be told from a
@@ -162,7 +162,7 @@ func (s *session) take() error {
 // such a client can time out, so only its writes may be refused after it has closed the connection;
 // see package abandon.
 func (s *session) noteExpectedReplies() {
-	expects, hasNoreply, hasUnawaited := false, false, false
+	var expects, isReplyCertain, hasNoreply, hasUnawaited bool
 	for i := range s.Requests {
 		q := &s.Requests[i]
 		if q.server == noopCommand && !s.usesNoop {
@@ -173,11 +173,12 @@ func (s *session) noteExpectedReplies() {
 		isUnawaited := q.isQuiet && q.verb != verbGet && !s.usesNoop
 		isAwaited := !q.isNoreply && !isUnawaited && q.server != quitCommand
 		expects = expects || isAwaited
+		isReplyCertain = isReplyCertain || isAwaited && !q.isQuiet // a quiet get may miss
 		hasNoreply = hasNoreply || q.isNoreply || q.endsQuietLoad
 		hasUnawaited = hasUnawaited || isUnawaited
 	}
 
-	s.hasQuietLoad = !expects && (s.hasQuietLoad || hasUnawaited)
+	s.hasQuietLoad = !isReplyCertain && (s.hasQuietLoad || hasUnawaited)
 	switch {
 	case !expects:
 		s.Client.ExpectReplies(abandon.NoReplies)
