@@ -10,14 +10,13 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication/ring"
 )
 
 const (
 	// minBulkKeys is the size from which a transaction locks keys in most partitions. A node runs
 	// one of those at a time, because they would mostly abort each other, and would delay the small
-	// ones.
-	minBulkKeys = ring.Partitions
+	// ones. Like the other limits, it is the same in a test build with few partitions.
+	minBulkKeys = 1024
 
 	minTurnKeys     = 128
 	initialTurnKeys = 512
