@@ -339,22 +339,29 @@ func TestQuietGetDoesNotEndAQuietLoad(t *testing.T) {
 	exchange{reply: "MN\r\n"}.expect(script)
 }
 
-func TestAwaitedWriteBehindANoreplyWriteUndoesNothing(t *testing.T) {
+func TestAwaitedWriteBehindAnUnawaitedOneUndoesNothing(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	store, s := startHeldStore(t, transport{protocol: viaMemcached})
-	impatient := s.dial(t)
-	impatient.Send("set slow 0 0 1 noreply\r\nv\r\n")
-	<-store.held
-	impatient.Send("set key 0 0 3\r\nold\r\n")
-	time.Sleep(timeout)
-	_ = impatient.Conn.Close()
+	for name, c := range map[string]struct{ unawaited, awaited string }{
+		"noreply": {"set slow 0 0 1 noreply\r\nv\r\n", "set key 0 0 3\r\nold\r\n"},
+		"quiet":   {"ms slow 1 q\r\nv\r\n", "ms key 3\r\nold\r\nmn\r\n"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			store, s := startHeldStore(t, transport{protocol: viaMemcached})
+			impatient := s.dial(t)
+			impatient.Send(c.unawaited)
+			<-store.held
+			impatient.Send(c.awaited)
+			time.Sleep(timeout)
+			_ = impatient.Conn.Close()
 
-	other := s.dial(t)
-	exchange{"set key 0 0 3\r\nnew\r\n", "STORED\r\n"}.run(other)
-	close(store.release)
-	await(t, "the end of the session", func() bool { return openConnections(other) == 1 })
-	exchange{"get key\r\n", "VALUE key 0 3\r\nnew\r\n"}.run(other)
+			other := s.dial(t)
+			exchange{"set key 0 0 3\r\nnew\r\n", "STORED\r\n"}.run(other)
+			close(store.release)
+			await(t, "the end of the session", func() bool { return openConnections(other) == 1 })
+			exchange{"get key\r\n", "VALUE key 0 3\r\nnew\r\n"}.run(other)
+		})
+	}
 }
 
 func connectedClients(c *storetest.Terminal) (n int) {

@@ -29,6 +29,7 @@ type request struct {
 	isNoreply bool
 	// endsQuietLoad marks the first no-op, if quiet writes have begun before it was read. Those in
 	// its own batch run as they did, because they leave no reply with which to test the client.
+	// That does not hold beside a write with a reply, which must not run after its client has gone.
 	endsQuietLoad bool
 	// returnsLoss makes ExecuteBatches return the failure of a valid command, instead of replying
 	// with it; see setLarge.

@@ -162,7 +162,7 @@ func (s *session) take() error {
 // such a client can time out, so only its writes may be refused after it has closed the connection;
 // see package abandon.
 func (s *session) noteExpectedReplies() {
-	var expects, isReplyCertain, hasNoreply, hasUnawaited bool
+	var expects, isReplyCertain, hasNoreply, hasUnawaited, endsLoad, hasAwaitedWrite bool
 	for i := range s.Requests {
 		q := &s.Requests[i]
 		if q.server == noopCommand && !s.usesNoop {
@@ -174,15 +174,17 @@ func (s *session) noteExpectedReplies() {
 		isAwaited := !q.isNoreply && !isUnawaited && q.server != quitCommand
 		expects = expects || isAwaited
 		isReplyCertain = isReplyCertain || isAwaited && !q.isQuiet // a quiet get may miss
-		hasNoreply = hasNoreply || q.isNoreply || q.endsQuietLoad
+		hasNoreply = hasNoreply || q.isNoreply
 		hasUnawaited = hasUnawaited || isUnawaited
+		endsLoad = endsLoad || q.endsQuietLoad
+		hasAwaitedWrite = hasAwaitedWrite || !q.isQuiet && q.server == nil && q.writes()
 	}
 
 	s.hasQuietLoad = !isReplyCertain && (s.hasQuietLoad || hasUnawaited)
 	switch {
 	case !expects:
 		s.Client.ExpectReplies(abandon.NoReplies)
-	case hasNoreply:
+	case hasNoreply, endsLoad && !hasAwaitedWrite:
 		s.Client.ExpectReplies(abandon.SomeReplies)
 	default:
 		s.Client.ExpectReplies(abandon.AllReplies)
