@@ -115,7 +115,7 @@ func (s *Server) evictIdle() {
 		if at < before && c.isAnonymous() {
 			at = 0 // anonymous connections are evicted first
 		}
-		if at < before && c.memory.Bytes() == 0 { // no calls and no unsent responses
+		if at < before && c.memory.IsEmpty() { // no calls and no unsent responses
 			oldest = c
 			before = at
 		}

@@ -125,18 +125,13 @@ func (l *Lease) Remove(n int) {
 	l.account.Release(surplus)
 }
 
-// Bytes returns how many bytes l holds.
-func (l *Lease) Bytes() int {
-	if l == nil {
-		return 0
-	}
-	return int(l.used.Load())
-}
+// IsEmpty reports whether l holds no bytes.
+func (l *Lease) IsEmpty() bool { return l == nil || l.used.Load() == 0 }
 
 // Release removes all bytes. The lease can be used again.
 func (l *Lease) Release() {
-	if n := l.Bytes(); n != 0 {
-		l.Remove(n)
+	if !l.IsEmpty() {
+		l.Remove(int(l.used.Load()))
 	}
 }
 

@@ -390,3 +390,28 @@ func TestTransactionThatCanNeverFitIsNotRetryable(t *testing.T) {
 		}
 	})
 }
+
+// Otherwise a command that can never fit finds the node busy, and tells its client to retry.
+func TestValuesOfAVectorCountOnceWhenItsCallerResumes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const valueBytes = 1 << 20
+		l := newLocalClusterWith(t, 3, func(int) lsm.Options { return lsm.Options{} }, func(o *Options) {
+			o.Buckets, o.Node.Memory = "atomic=linearizable", budget.NewMemory(testnode.BudgetBytes)
+		})
+		memory := l.nodes[0].workers.memory.memory
+		l.awaitBootstrap()
+		if _, err := l.client().Put(t.Context(), slowKey, make([]byte, valueBytes), client.WriteOptions{}); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+
+		before, used := memory.Metrics().UsedBytes, make(chan int64, 1)
+		v := &Vector{Deadline: time.Now().Add(time.Second), Lease: memory.NewAccount(nil).NewLease(),
+			Done: func(error) { used <- memory.Metrics().UsedBytes - before }}
+		v.Keys, v.IsSnapshot, v.MaxBytes = [][]byte{slowKey}, true, 2*valueBytes
+		l.nodes[0].ReadVectors([]*Vector{v})
+		if n := <-used; n < valueBytes || n >= 2*valueBytes {
+			t.Errorf("a value of %d bytes counts as %d; %v", valueBytes, n, v.Err)
+		}
+	})
+}

@@ -80,7 +80,10 @@ func (c *Cluster) finishVector(v *Vector, resp []byte) {
 	}
 
 	if v.Bytes > budget.FreeBytes {
-		v.Lease.Add(v.Bytes) // takes over the node's reservation
+		// The lease takes over. If the values still counted twice when the caller resumes, it would
+		// find an idle node busy.
+		v.Lease.Add(v.Bytes)
+		v.Reservation.Close()
 	} else if v.Bytes > 0 && !v.Lease.TryAdd(v.Bytes) {
 		v.Done(budget.ErrExhausted)
 		return

@@ -37,6 +37,9 @@ type Vector struct {
 	Values []Value // for each key; the node reuses the memory of this slice
 	Bytes  int     // of the values
 	Now    int64   // the time of the read, in Unix milliseconds
+	// Reservation, unless it is nil, covers the values until the response has been delivered. A
+	// receiver that accounts for them itself may close it sooner.
+	Reservation *budget.Account
 	// Err is why the read of the key at FailedAt has failed, or why a snapshot has.
 	Err      error
 	FailedAt int
@@ -104,7 +107,7 @@ func (r *Reader) ReadVector(from env.Origin, v *Vector, deadline time.Duration) 
 func (op *vectorOp) begin(e *env.Env) {
 	op.Values = slices.Grow(op.Values[:0], len(op.Keys))[:len(op.Keys)]
 	clear(op.Values)
-	op.Bytes, op.Err = 0, nil
+	op.Bytes, op.Reservation, op.Err = 0, nil, nil
 	op.id = e.NewID()
 	op.window = firstWindow
 	op.readDeadline = op.deadline - (op.deadline-e.Now.Since)/16
@@ -401,6 +404,9 @@ func (op *vectorOp) succeed(e *env.Env) {
 	if op.txn != nil {
 		op.end(e, op.txnResponse(e))
 		return
+	}
+	if op.reserved > 0 {
+		op.Reservation = e.Retained(op.from)
 	}
 	op.end(e, []byte{byte(wire.StatusOK)})
 }

@@ -47,6 +47,17 @@ func (e *Env) Retain(o Origin, n int) bool {
 	return e.shared.retention.reserve(o, func(int) int { return n })
 }
 
+// Retained returns the account of what Retain has reserved for a request, or nil.
+func (e *Env) Retained(o Origin) *budget.Account {
+	r := &e.shared.retention
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if h := r.held[o]; h != nil {
+		return h.account
+	}
+	return nil
+}
+
 // ExceedsShare reports whether n bytes are more than half of the budget. If Retain has failed for
 // a request of that size, a retry would fail too, because the reads and messages that bring its
 // data need much of the rest.

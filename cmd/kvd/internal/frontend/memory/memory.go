@@ -190,15 +190,14 @@ func (m *Meter) Refusal() error { return m.refusal }
 // sooner if the command can never fit; see budget.Account.Extend.
 func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 	err := attempt()
-	if err == nil || m == nil || m.wanted == 0 || !errors.Is(err, ErrShort) {
+	if err == nil || m == nil || !errors.Is(err, ErrShort) {
 		return err
 	}
 
-	// Keep the error of the first attempt, which tells whether the command can ever fit. The
-	// responses of the store stay reserved from one attempt to the next, so later attempts may
+	// Keep the error of the first attempt, which alone tells whether the command can ever fit. The
+	// responses of the store stay reserved from one attempt to the next, so later attempts
 	// overstate the need.
 	refusal := cmp.Or(m.refusal, err)
-	responses := m.Reservation.lease.Bytes() - m.covered
 	timeout := budget.MaxWait
 	if m.Reservation.HasTimedOut() {
 		timeout = 0
@@ -210,9 +209,9 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 	for errors.Is(err, ErrShort) && m.wanted > 0 {
 		if cause := m.await(ctx); cause != nil {
 			m.Reservation.hasTimedOut.Store(true)
-			// The node may have been busy during the first attempt, if only with the delivery of
-			// its responses. Without further ones, a later attempt does not overstate the need.
-			if errors.Is(cause, budget.ErrTooLarge) && m.Reservation.lease.Bytes() <= responses {
+			// The first attempt may have stopped early because the node was busy. Without responses
+			// of the store, a later one does not overstate the need.
+			if errors.Is(cause, budget.ErrTooLarge) && m.Reservation.lease.IsEmpty() {
 				return cause
 			}
 			return refusal
