@@ -11,14 +11,18 @@ import (
 	"kvd/replication/wire"
 )
 
-// Only the owner that is down has the value, so the others cannot replace it.
+// Only the owner that is down has the value, so the others cannot replace it. Five nodes keep enough voters to record
+// the new disk, whereas three do not.
 func TestDeleteBesideALostDiskIsNotUndone(t *testing.T) {
-	for _, isCoordinatorWiped := range []bool{false, true} {
-		s := sim.ChangingCluster(t, 3, 3)
+	for _, c := range []struct {
+		nodes              int
+		isCoordinatorWiped bool
+	}{{3, false}, {3, true}, {5, false}, {5, true}} {
+		s := sim.ChangingCluster(t, c.nodes, 3)
 		owners, _ := s.Owners("k")
 		wiped, down, stale := owners[0], owners[1], owners[2]
 		coordinator := stale
-		if isCoordinatorWiped {
+		if c.isCoordinatorWiped {
 			coordinator = wiped
 		}
 
@@ -33,7 +37,7 @@ func TestDeleteBesideALostDiskIsNotUndone(t *testing.T) {
 		stale.Start()
 		s.RunFor(30 * time.Second)
 		if err := s.Delete(coordinator, "k"); !errors.Is(err, wire.ErrInDoubt) {
-			t.Errorf("the delete at %s has returned %v", coordinator.ID, err)
+			t.Errorf("%+v: the delete has returned %v", c, err)
 		}
 		sloppy := &wire.Op{Kind: wire.KindWrite, Key: []byte("other"), Value: []byte("v"), Sloppy: true}
 		if _, err := s.Call(coordinator, sloppy); err != nil {
