@@ -284,7 +284,7 @@ func TestSnapshotChecksTheLocalStampsAgain(t *testing.T) {
 
 	reader.BeforeWork = func(w *replica.Work) time.Duration {
 		if w.Kind == replica.WorkProbe {
-			return 100 * time.Millisecond
+			return 20 * time.Millisecond // any slower, and the leaders would read the keys
 		}
 		return 0
 	}
@@ -296,8 +296,8 @@ func TestSnapshotChecksTheLocalStampsAgain(t *testing.T) {
 	s.RunFor(5 * time.Millisecond)
 	s.HealNetwork()
 	put(t, s, owners[0], b, "1")
-	if s.RunFor(time.Second); got == nil || got[1] > got[0] {
-		t.Errorf("the snapshot is %v", got)
+	if s.RunFor(time.Second); got == nil || got[1] > got[0] || reader.Core.Counts.Settled == 0 {
+		t.Errorf("the snapshot is %v, with %d settled reads", got, reader.Core.Counts.Settled)
 	}
 }
 

@@ -102,6 +102,41 @@ func TestSecondRoundOfAFormerOwnerSucceeds(t *testing.T) {
 	}
 }
 
+// Reads switch to the new owners between the two rounds. The write still needs a majority of the old ones, of which
+// one is down.
+func TestLeavingOwnerCountsInTheSecondRound(t *testing.T) {
+	e := sim.NewPartitionMove(t, 0, 0)
+	write := func(value string) *wire.Op {
+		return &wire.Op{Kind: wire.KindWrite, Key: []byte(e.Key(1)), Value: []byte(value)}
+	}
+	e.StartCopying()
+	e.OldOwner.Stalled = time.Minute
+	mustCall(t, e.Cluster, e.OtherOwners[0], write("old"))
+	e.OldOwner.Stalled = 0
+	e.OtherOwners[1].Stalled = time.Minute
+	e.OtherOwners[0].BeforeWork = func(w *replica.Work) time.Duration {
+		if w.Kind == replica.WorkMerge && w.Blind {
+			return 30 * time.Millisecond
+		}
+		return 0
+	}
+
+	result := sim.ErrNoResponse
+	e.Send(e.OldOwner, write("new"), 10*time.Second, func(b []byte) { _, result = wire.DecodeResponse(b) })
+	e.RunFor(10 * time.Millisecond)
+	e.Decide(t, func(part ring.Partition, o *ring.Ownership) {
+		if part == e.Part {
+			o.Phase = ring.Switching
+		}
+	})
+	for _, n := range e.Nodes {
+		e.Tell(n)
+	}
+	if e.RunFor(2 * time.Second); result != nil || e.OldOwner.Core.Counts.Looked != 1 {
+		t.Errorf("after %d second rounds: %v", e.OldOwner.Core.Counts.Looked, result)
+	}
+}
+
 // Clients of all five nodes overwrite eight keys without contexts, while the weights change. The replicas are slow,
 // so that a write can outlast several steps of a move.
 func TestHotKeysFailNoWriteWhileTheyMove(t *testing.T) {

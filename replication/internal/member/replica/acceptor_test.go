@@ -1,6 +1,7 @@
 package replica_test
 
 import (
+	"encoding/binary"
 	"testing"
 
 	"kvd/lsm"
@@ -47,4 +48,26 @@ func TestLearnedPurgeGenerationSurvivesRestart(t *testing.T) {
 	learn(7, false)
 	restart()
 	learn(0, false)
+}
+
+// A copy of a disk lacks what the original has promised and accepted since.
+func TestPromiseOfAnotherDiskAllowsNoVote(t *testing.T) {
+	const original, restored = 1, 2
+	for _, id := range []uint64{original, restored} {
+		disk, place := new(simdisk.Disk), fixture.Placement(3, 3, 0)
+		var b lsm.Batch
+		promise := cas.AcceptorState{Promised: 1, Whole: true}
+		b.Put(replica.PromiseKey(0), promise.AppendTo(binary.BigEndian.AppendUint64(nil, original)))
+		if err := disk.Apply(&b); err != nil {
+			t.Fatal(err)
+		}
+		keep := func([]byte) version.Policy { return version.KeepSiblings }
+		r, err := replica.Open(place.Members[0].ID, disk, place, 1, keep)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if r.SetDisk(id); r.CanVote(0) != (id == original) {
+			t.Errorf("disk %d votes: %v", id, r.CanVote(0))
+		}
+	}
 }
