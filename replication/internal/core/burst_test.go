@@ -79,29 +79,34 @@ func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 
 // Requests that only waited for a dead leader counted as load, which gave that leader more time.
 func TestWaitingRequestsDoNotDelayAFailover(t *testing.T) {
-	l := newSteadyLoad(t, 3)
 	key := []byte("atomic/popular")
-	read := func(at *sim.Node, done func()) {
-		l.Send(at, &wire.Op{Kind: wire.KindRead, Key: key}, 10*time.Second, func(response []byte) {
-			if _, err := wire.DecodeResponse(response); err != nil {
-				t.Errorf("a read fails: %v", err)
-			}
-			done()
-		})
-	}
-	owners := l.Nodes[0].Core.Env.Place.Owners(ring.PartitionOf(key))
-	leader, entry := l.ByID[owners[0]], l.ByID[owners[1]]
-	read(entry, func() {})
-	l.RunFor(time.Second)
+	for name, op := range map[string]*wire.Op{
+		"reads":      {Kind: wire.KindRead, Key: key},
+		"increments": {Kind: wire.KindChange, Key: key, Make: wire.Change{Do: wire.DoAdd, By: 1}},
+	} {
+		l := newSteadyLoad(t, 3)
+		send := func(at *sim.Node, done func()) {
+			l.Send(at, op, 10*time.Second, func(response []byte) {
+				if _, err := wire.DecodeResponse(response); err != nil {
+					t.Errorf("one of the %s fails: %v", name, err)
+				}
+				done()
+			})
+		}
+		owners := l.Nodes[0].Core.Env.Place.Owners(ring.PartitionOf(key))
+		leader, entry := l.ByID[owners[0]], l.ByID[owners[1]]
+		send(entry, func() {})
+		l.RunFor(time.Second)
 
-	leader.Paused = true
-	began, left := l.Net.Now(), 3000
-	for range left {
-		read(entry, func() { left-- })
-	}
-	l.RunAtMost(time.Minute, func() bool { return left == 0 })
-	if took := l.Net.Now() - began; took > 400*time.Millisecond {
-		t.Errorf("the failover takes %v", took)
+		leader.Paused = true
+		began, left := l.Net.Now(), 3000
+		for range left {
+			send(entry, func() { left-- })
+		}
+		l.RunAtMost(time.Minute, func() bool { return left == 0 })
+		if took := l.Net.Now() - began; took > 400*time.Millisecond {
+			t.Errorf("with %s, the failover takes %v", name, took)
+		}
 	}
 }
 

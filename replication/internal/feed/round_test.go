@@ -94,6 +94,18 @@ func TestSilentSourceIsNotTrusted(t *testing.T) {
 	}
 }
 
+// A page that ends before its journal does cuts the others at the time of its last entry.
+func TestEntryBehindTheEndOfARoundIsNotSkipped(t *testing.T) {
+	s := newStory(t)
+	pages := s.pages(1, 2, 3)
+	withEntry(pages, NewChange(1, []byte("b/early"), nil, nil))[0].Head++
+	withEntry(pages[1:], NewChange(2, []byte("b/late"), nil, nil))
+	s.round(pages)
+	if early, late := s.cursor.find(1).After, s.cursor.find(2).After; early != 101 || late != 100 {
+		t.Errorf("the positions are %d and %d", early, late)
+	}
+}
+
 // The source's page may have been read before the stream was.
 func TestSourceMustRespondAfterItsMarker(t *testing.T) {
 	s := newStory(t)

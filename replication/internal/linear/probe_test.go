@@ -157,6 +157,23 @@ func TestUnreachableLeaderIsReportedInTime(t *testing.T) {
 	}
 }
 
+// An owner that has stopped resigning has heard from its peers, which were only slow.
+func TestResignationLapses(t *testing.T) {
+	for age, want := range map[time.Duration]bool{env.CheckInterval: true, 3 * env.CheckInterval: false} {
+		s := sim.AtomicCluster(t, 3, 3)
+		forwarder, resigner, other := s.Nodes[0], s.Nodes[1].ID, s.Nodes[2].ID
+		forwarder.Do(func(c *sim.Core) { c.Env.NoteResignation(resigner, 0) })
+		s.RunFor(age)
+		forwarder.Do(func(c *sim.Core) { c.Env.Ping(other) })
+		s.RunFor(10 * time.Millisecond)
+		forwarder.Do(func(c *sim.Core) {
+			if c.Env.AcceptResignation(resigner, 0, 0) != want {
+				t.Errorf("after %v, the resignation counts: %v", age, !want)
+			}
+		})
+	}
+}
+
 // Probes must not turn slowness into errors.
 func TestSlowPeerIsNotDead(t *testing.T) {
 	testform.Slow(t)
