@@ -56,6 +56,17 @@ func TestCaughtUpAndRestoredDisksAreNoLoss(t *testing.T) {
 	}
 }
 
+// Below the newest level, its peers could not tell which partitions were lost with its disk.
+func TestEmptiedMemberStartsWithoutAVoteOnlyAtTheNewestLevel(t *testing.T) {
+	topo := *withRecordedDisks(t, 3, 3)
+	for level, want := range map[uint64]bool{BaseLevel: false, Features: true} {
+		topo.Level = level
+		if topo.AdmitsUnrecorded(Change{Do: Join, Node: "n1", Disk: 99, Empty: true}) != want {
+			t.Errorf("at level %d, the member is admitted: %v", level, !want)
+		}
+	}
+}
+
 func TestAcceptanceCoversOnlyThePlannedLoss(t *testing.T) {
 	first := withNewDisks(withRecordedDisks(t, 5, 3), true, "n1", "n2")
 	accepted, err := first.With(Change{Do: AcceptLoss})
