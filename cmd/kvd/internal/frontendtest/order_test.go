@@ -41,6 +41,10 @@ type orderedOp struct {
 
 func (op *orderedOp) isWrite() bool { return !strings.EqualFold(op.verb, "GET") }
 
+func (op *orderedOp) hasRead() bool {
+	return op.reply.outcome == executed && !strings.EqualFold(op.verb, "SET")
+}
+
 // orderState has the values of the keys, and a byte for each command that tells whether it has run.
 type orderState struct {
 	values [orderKeys]string
@@ -65,8 +69,21 @@ func withoutLostWrites(ops []porcupine.Operation) (kept []porcupine.Operation) {
 	return kept
 }
 
-// checkOrder is checkHistory for several keys.
+// checkOrder is checkHistory for several keys. No value is written twice, which allows two shortcuts: a value
+// cannot be replaced before all of its reads, and the values that nobody has read need not be told apart.
 func checkOrder(ops []porcupine.Operation) porcupine.CheckResult {
+	type pair struct {
+		key   int
+		value string
+	}
+	readers := map[pair][]int{}
+	for _, recorded := range ops {
+		if op := recorded.Input.(*orderedOp); op.hasRead() {
+			read := pair{op.key, op.reply.text}
+			readers[read] = append(readers[read], op.id)
+		}
+	}
+
 	steps, seed := 0, maphash.MakeSeed()
 	model := porcupine.Model{
 		Init: func() any {
@@ -74,13 +91,17 @@ func checkOrder(ops []porcupine.Operation) porcupine.CheckResult {
 		},
 		Step: func(state, input, _ any) (bool, any) {
 			s, op := state.(orderState), input.(*orderedOp)
-			isEarly := slices.ContainsFunc(op.after, func(id int) bool { return s.hasRun[id] == 'n' })
-			reads := op.reply.outcome == executed && !strings.EqualFold(op.verb, "SET")
-			if steps++; steps > 4*maxSteps || isEarly || (reads && op.reply.text != s.values[op.key]) {
+			isPending := func(id int) bool { return id != op.id && s.hasRun[id] == 'n' }
+			isEarly := slices.ContainsFunc(op.after, isPending) ||
+				op.isWrite() && slices.ContainsFunc(readers[pair{op.key, s.values[op.key]}], isPending)
+			if steps++; steps > 4*maxSteps || isEarly || (op.hasRead() && op.reply.text != s.values[op.key]) {
 				return false, s
 			}
 			if op.isWrite() {
 				s.values[op.key] = op.value
+				if readers[pair{op.key, op.value}] == nil {
+					s.values[op.key] = "unread"
+				}
 			}
 			s.hasRun = s.hasRun[:op.id] + "y" + s.hasRun[op.id+1:]
 			return true, s
