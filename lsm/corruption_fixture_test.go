@@ -289,7 +289,8 @@ func (s *specimen) read(t testing.TB, disk *vfs.Mem) {
 	}
 }
 
-// litter adds what does not belong to the database, or no longer: a table that was compacted away.
+// litter adds what does not belong to the database: a table that was compacted away, and one that a
+// crash has left unfinished.
 func (s *specimen) litter(r *rand.Rand) {
 	junk := make([]byte, 300)
 	for i := range junk {
@@ -303,6 +304,7 @@ func (s *specimen) litter(r *rand.Rand) {
 			break
 		}
 	}
+	s.files[datadir.TableName(s.dir, 998)] = []byte{}
 	s.files[filepath.Join(s.dir, "000999.wal.tmp")] = append([]byte("kvdwal\r\n"), junk[:192]...)
 	s.files[filepath.Join(s.dir, "notes.txt")] = junk[:100]
 }

@@ -88,6 +88,7 @@ func (c *corruptionCase) verify(fsys vfs.FS, want demand) (found bool, err error
 		return false, fmt.Errorf("Verify: %w", err)
 	}
 	changed, named, placed := c.changed(), false, false
+	v.Damages = slices.DeleteFunc(v.Damages, c.doubtsLeftover)
 	for _, d := range v.Damages {
 		if err := c.typed(d); err != nil {
 			return false, fmt.Errorf("Verify: %w", err)
@@ -113,6 +114,14 @@ func (c *corruptionCase) verify(fsys vfs.FS, want demand) (found bool, err error
 		return found, fmt.Errorf("Verify does not name the place: %v", v.Damages)
 	}
 	return found, nil
+}
+
+// doubtsLeftover reports whether err is about an SSTable that the database does not use, and says that
+// it may be one. Verify cannot know more if the manifest is lost.
+func (c *corruptionCase) doubtsLeftover(err error) bool {
+	corrupt, ok := errors.AsType[*CorruptError](err)
+	return ok && strings.Contains(corrupt.Reason, "unfinished") && c.s.layout.Table(corrupt.File) == nil &&
+		(c.u.kind == unitCurrent || slices.Contains(c.changed(), c.s.layout.Manifest))
 }
 
 // typed requires that an error is one of the documented ones.

@@ -339,6 +339,9 @@ func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstabl
 		}
 	} else {
 		id, err = sstable.ReadID(f, size)
+		if corrupt, ok := errors.AsType[*sstable.CorruptError](err); ok {
+			corrupt.Reason += "; it may be an unfinished file that the database does not need"
+		}
 		if err != nil {
 			return nil, err
 		}
