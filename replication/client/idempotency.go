@@ -220,7 +220,7 @@ func afterDoubt(doubt, err error) error {
 // keys. It returns the request that would execute t without an idempotency key.
 func (c *ClusterClient) checkIdempotent(ctx context.Context, deadline time.Time,
 	t Txn) (*wire.Op, error) {
-	t.Hold = false // does not affect the outcome, so a repetition may differ in it
+	t.Hold, t.IsOptimistic = false, false // a repetition may differ in them
 	txn, err := t.toWire()
 	if err != nil {
 		return nil, err

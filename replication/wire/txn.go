@@ -23,6 +23,9 @@ type Txn struct {
 	// HasTurn means that the client holds other keys already. A read with Hold then does not wait,
 	// and only defers writes, as a renewal does. It needs ring.HasNewFeatures.
 	HasTurn bool
+	// IsOptimistic means that the client holds no keys. The check of a written key then fails while
+	// a read holds that key. It excludes Hold and Reads, and needs ring.HasNewFeatures.
+	IsOptimistic bool
 	// HoldMillis, if it is more than usual, is how long the holds last in a cluster. It needs
 	// ring.HasNewFeatures.
 	HoldMillis uint64
@@ -237,6 +240,9 @@ func (t *Txn) count() int { return len(t.Checks) + len(t.Reads) + len(t.Writes) 
 func (t *Txn) check(maxKey, maxValue, maxKeys int, maxSize int64) error {
 	if t == nil || t.count() == 0 {
 		return txnError("the transaction is empty; add a check, a read or a write")
+	}
+	if t.IsOptimistic && (t.Hold || len(t.Reads) > 0) {
+		return txnError("an optimistic transaction cannot read or hold keys")
 	}
 	if max(len(t.Checks), len(t.Reads), len(t.Writes)) > maxKeys {
 		return fmt.Errorf("%w: it has %d checks, %d reads and %d writes, and the limit for each "+

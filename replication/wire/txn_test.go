@@ -29,6 +29,8 @@ func TestTxnEncoding(t *testing.T) {
 		"19 00 00 01 06 01 61 02 00 01 50 01 61 01 00 09": NewTransact(&Txn{
 			Checks: []Check{{Key: txnA, If: IfAtLeast, At: 1}},
 			Writes: []TxnWrite{{Key: txnA, Add: true, By: -1, TTL: 9}}}),
+		"19 00 20 00 00 01 02 01 61": NewTransact(&Txn{IsOptimistic: true,
+			Writes: []TxnWrite{{Key: txnA, Delete: true}}}),
 		"1a 00 01 01 61 01 62": {Kind: KindInvoke, Key: txnA, Value: txnB, OnlyPlan: true},
 	} {
 		got, err := DecodeOp(op.Encode())

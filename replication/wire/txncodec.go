@@ -36,7 +36,7 @@ const (
 	txnAnyCheck        = 1 << 2 // Txn.AnyCheck
 	txnRecordsVersions = 1 << 3 // Txn.RecordsVersions
 	txnStep            = 1 << 4 // Txn.Step
-	txnHasTurn         = 1 << 5 // Txn.HasTurn
+	txnHasTurn         = 1 << 5 // Txn.HasTurn; without txnHold, Txn.IsOptimistic
 	txnHoldTime        = 1 << 6 // Txn.HoldMillis
 	txnTriesOnce       = 1 << 7 // Txn.TriesOnce
 
@@ -56,7 +56,7 @@ func flagIf(isSet bool, flag byte) byte {
 func (t *Txn) appendTo(dst []byte) []byte {
 	dst = append(dst, flagIf(t.Hold, txnHold)|flagIf(t.Home != nil, txnHome)|
 		flagIf(t.AnyCheck, txnAnyCheck)|flagIf(t.RecordsVersions, txnRecordsVersions)|
-		flagIf(t.Step != nil, txnStep)|flagIf(t.HasTurn, txnHasTurn)|
+		flagIf(t.Step != nil, txnStep)|flagIf(t.HasTurn || t.IsOptimistic, txnHasTurn)|
 		flagIf(t.HoldMillis > 0, txnHoldTime)|flagIf(t.TriesOnce, txnTriesOnce))
 	if t.Home != nil {
 		dst = fields.AppendField(dst, t.Home)
@@ -136,8 +136,10 @@ func txnList[T any](d *Decoder) []T {
 func (d *Decoder) txn() *Txn {
 	flags := d.Byte()
 	t := &Txn{Hold: flags&txnHold != 0, AnyCheck: flags&txnAnyCheck != 0,
-		RecordsVersions: flags&txnRecordsVersions != 0, HasTurn: flags&txnHasTurn != 0,
-		TriesOnce: flags&txnTriesOnce != 0}
+		RecordsVersions: flags&txnRecordsVersions != 0, TriesOnce: flags&txnTriesOnce != 0}
+	if flags&txnHasTurn != 0 {
+		t.HasTurn, t.IsOptimistic = t.Hold, !t.Hold
+	}
 	if flags&txnHome != 0 {
 		if t.Home = d.Field(); len(t.Home) == 0 || len(t.Home) > MaxObjectKeyBytes {
 			d.Fail("invalid home")

@@ -9,6 +9,9 @@
 // show that it has read another state. Without that test, each cycle that outlasts its hold would
 // release the hold of the next one, and two cycles would run side by side from then on.
 //
+// A cycle that has read without Hold would thus pass for the holder's, and could overtake it again
+// and again. It says so with wire.Txn.IsOptimistic, and then fails as if the holder had written.
+//
 // A client may also read with Hold and then write nothing, so that its hold lapses. After a few
 // such holds in a row, reads no longer wait for the key, until a transaction checks or writes it.
 //
@@ -97,6 +100,9 @@ func (t *Table) Admit(r *Request, op *wire.Op, now time.Duration) (wait time.Dur
 	case op.Txn.WaitsForHold():
 		return t.admitRead(r, op.Txn, now)
 	case op.Changes():
+		if i := t.yieldingCheck(op.Txn, now); i >= 0 {
+			return 0, &wire.CheckError{Index: i}
+		}
 		return t.admitWrite(r, op, now), nil
 	case requestsHold(op):
 		t.renew(op.Txn, now, r.Length)
@@ -125,7 +131,7 @@ func (t *Table) admitRead(r *Request, txn *wire.Txn, now time.Duration) (time.Du
 		if k.readers[0] != r || len(k.writers) > 0 {
 			return max(r.Limit-now, 0), nil
 		}
-		if k.isOfRead && k.lapses < maxLapses {
+		if k.defersReads() {
 			freeAt = max(freeAt, k.until)
 		}
 	}
@@ -142,6 +148,23 @@ func (t *Table) admitRead(r *Request, txn *wire.Txn, now time.Duration) (time.Du
 		k.hold = hold{since: now, until: now + r.Length, isOfRead: true, reading: r, lapses: lapses}
 	}
 	return 0, nil
+}
+
+// yieldingCheck returns the index of a check that fails because an optimistic transaction would
+// overtake the holder of its key, or -1. txn may be nil.
+func (t *Table) yieldingCheck(txn *wire.Txn, now time.Duration) int {
+	if txn == nil || !txn.IsOptimistic {
+		return -1
+	}
+	for _, w := range txn.Writes {
+		if k := t.held(w.Key, now); k != nil && k.defersReads() {
+			isOfKey := func(c wire.Check) bool { return string(c.Key) == k.name }
+			if i := slices.IndexFunc(txn.Checks, isOfKey); i >= 0 {
+				return i
+			}
+		}
+	}
+	return -1
 }
 
 // admitWrite defers a write until the holds that it has found have ended.
@@ -229,7 +252,7 @@ func (t *Table) Done(r *Request, txn *wire.Txn, result *wire.TxnResult, err erro
 		}
 		t.renew(txn, now, r.Length)
 
-	case !txn.Hold && (writes || len(txn.Checks) > 0):
+	case !txn.Hold && !txn.IsOptimistic && (writes || len(txn.Checks) > 0):
 		t.release(txn, err == nil, now)
 	}
 }
@@ -321,6 +344,8 @@ func (k *key) wakeReader() {
 		k.readers[0].Waker.WakeForHold()
 	}
 }
+
+func (h *hold) defersReads() bool { return h.isOfRead && h.lapses < maxLapses }
 
 func (h *hold) extend(until time.Duration) {
 	h.until = max(h.until, min(until, h.since+MaxTime))

@@ -196,3 +196,26 @@ func TestReadDoesNotWaitForAHoldOfARenewal(t *testing.T) {
 	s.runs(s.newClient(&wire.Txn{Checks: []wire.Check{atVersion("a", 1)}, Hold: true}), 0, nil)
 	s.runs(s.reader("a"), 1, nil)
 }
+
+func TestOptimisticWriteDoesNotOvertakeTheHolder(t *testing.T) {
+	s := &scene{T: t}
+	optimistic := func(key string) *client {
+		c := s.writer(key, atVersion("b", 1), atVersion("a", 1))
+		c.op.Txn.IsOptimistic = true
+		return c
+	}
+	s.runs(s.reader("a"), 1, nil)
+
+	c := optimistic("a")
+	_, err := s.table.Admit(&c.Request, c.op, s.now)
+	if failed, ok := errors.AsType[*wire.CheckError](err); !ok || failed.Index != 1 {
+		t.Fatalf("got %v, want a failure of the check of a", err)
+	}
+	s.table.Done(&c.Request, c.op.Txn, nil, err, s.now)
+	s.runs(optimistic("b"), 0, nil) // it only reads a
+	next := s.reader("a")
+	s.waits(next, Time) // neither has ended the hold
+
+	s.now += Time
+	s.runs(optimistic("a"), 0, nil)
+}

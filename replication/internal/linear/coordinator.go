@@ -124,9 +124,13 @@ func (c *coordinator) Decide(t *cas.Txn) {
 		c.Retry(true)
 		return
 	}
-	switch isWaiting, err := c.awaitsHolds(e, l, wire.NewTransact(t.Txn)); {
+	isWaiting, err := c.awaitsHolds(e, l, wire.NewTransact(t.Txn))
+	switch failed, isCheck := errors.AsType[*wire.CheckError](err); {
 	case isWaiting:
 		c.deferred = t
+		return
+	case isCheck:
+		c.Fail(c.try.CheckError(failed), nil)
 		return
 	case err != nil: // a long hold
 		c.Retry(false)

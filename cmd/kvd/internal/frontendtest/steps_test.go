@@ -298,3 +298,44 @@ func TestConflictsDoNotEndTheTransactionsOfALongPipeline(t *testing.T) {
 		}
 	})
 }
+
+// The batches of a busy queue passed for those of the client that held one of their keys. A transaction on
+// that key met one conflict after the other, and failed after its timeout.
+func TestBusyQueuesDoNotStarveATransaction(t *testing.T) {
+	t.Parallel()
+	for name, loads := range map[string][][]string{
+		"pipelines":   {strings.Split(strings.Join(series(10, "INCR a; INCR x; INCR y"), "; "), "; ")},
+		"single keys": {{"APPEND x 1"}, {"APPEND y 1"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := startCluster(t, 2, 3, func(int, storeCall) *fault { return nil })
+				var isDone atomic.Bool
+				var clients sync.WaitGroup
+				defer clients.Wait()
+				defer isDone.Store(true)
+				for _, load := range loads {
+					conn := c.process(1).dial(viaRedis)
+					clients.Go(func() {
+						for !isDone.Load() {
+							conn.expectPipeline(t, load...)
+						}
+					})
+				}
+
+				conn := c.process(1).dial(viaRedis)
+				for _, other := range []string{"z", "x", "q", "x"} {
+					time.Sleep(113 * time.Millisecond)
+					began := time.Now()
+					r := conn.do(request{isMulti: true, commands: []command{
+						{protocol: viaRedis, line: "SET y 0 GET"},
+						{protocol: viaRedis, line: "SET " + other + " 0 GET"},
+					}})
+					if took := time.Since(began); r.failure != nil || took > 300*time.Millisecond {
+						t.Errorf("the transaction on y and %s took %v: %v", other, took, r.failure)
+					}
+				}
+			})
+		})
+	}
+}

@@ -27,7 +27,8 @@ type share struct {
 // NewPlan divides t, which must be valid.
 func NewPlan(t *wire.Txn, home ring.Partition) *Plan {
 	p := &Plan{whole: t, contended: -1}
-	p.home.Hold = t.Hold
+	empty := share{Txn: wire.Txn{Hold: t.Hold, IsOptimistic: t.IsOptimistic}}
+	p.home = empty
 	var numbers [ring.Partitions]uint16 // in p.others, from 1
 	shareOf := func(key []byte) *share {
 		part := ring.PartitionOf(key)
@@ -35,7 +36,7 @@ func NewPlan(t *wire.Txn, home ring.Partition) *Plan {
 			return &p.home
 		}
 		if numbers[part] == 0 {
-			p.others = append(p.others, share{Txn: wire.Txn{Hold: t.Hold}})
+			p.others = append(p.others, empty)
 			p.parts = append(p.parts, part)
 			numbers[part] = uint16(len(p.others))
 		}
