@@ -138,6 +138,13 @@ func (n *natsKV) Get(dst, key []byte) ([]byte, bool, error) {
 // Swap needs no call of Create, because revision 0 matches a key that does not exist.
 func (n *natsKV) Swap(key, value []byte) error {
 	return n.versions.Swap(key, func(revision uint64) (uint64, error) {
-		return n.bucket.Update(n.ctx, "atomic/"+string(key), value, revision)
+		// The leader refuses the right revision while it counts the last write as in flight, which
+		// may outlast the acknowledgment.
+		for tries := 1; ; tries++ {
+			next, err := n.bucket.Update(n.ctx, "atomic/"+string(key), value, revision)
+			if !errors.Is(err, jetstream.ErrKeyRevisionMismatch) || tries == 10 {
+				return next, err
+			}
+		}
 	})
 }
