@@ -21,10 +21,10 @@ type Txn struct {
 	// package hold.
 	Hold bool
 	// HasTurn means that the client holds other keys already. A read with Hold then does not wait,
-	// and only defers writes, as a renewal does. It needs ring.HasNewFeatures.
+	// and takes only the keys that are free. It needs ring.HasNewFeatures.
 	HasTurn bool
-	// IsOptimistic means that the client holds no keys. The check of a written key then fails while
-	// a read holds that key. It excludes Hold and Reads, and needs ring.HasNewFeatures.
+	// IsOptimistic means that the client holds no keys. While a read holds a key that it writes,
+	// the check of a held key fails. It excludes Hold and Reads, and needs ring.HasNewFeatures.
 	IsOptimistic bool
 	// HoldMillis, if it is more than usual, is how long the holds last in a cluster. It needs
 	// ring.HasNewFeatures.

@@ -19,6 +19,7 @@
 package hold
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"iter"
@@ -156,15 +157,22 @@ func (t *Table) yieldingCheck(txn *wire.Txn, now time.Duration) int {
 	if txn == nil || !txn.IsOptimistic {
 		return -1
 	}
-	for _, w := range txn.Writes {
-		if k := t.held(w.Key, now); k != nil && k.defersReads() {
-			isOfKey := func(c wire.Check) bool { return string(c.Key) == k.name }
-			if i := slices.IndexFunc(txn.Checks, isOfKey); i >= 0 {
-				return i
-			}
-		}
+	i := slices.IndexFunc(txn.Writes, func(w wire.TxnWrite) bool {
+		k := t.held(w.Key, now)
+		return k != nil && k.defersReads()
+	})
+	if i < 0 {
+		return -1
 	}
-	return -1
+	key := txn.Writes[i].Key
+	if i = slices.IndexFunc(txn.Checks, func(c wire.Check) bool {
+		return bytes.Equal(c.Key, key)
+	}); i >= 0 {
+		return i
+	}
+	// Without a check of any held key, admitWrite defers the transaction.
+	isOfHeld := func(c wire.Check) bool { return t.held(c.Key, now) != nil }
+	return slices.IndexFunc(txn.Checks, isOfHeld)
 }
 
 // admitWrite defers a write until the holds that it has found have ended.
@@ -214,7 +222,7 @@ func (t *Table) renew(txn *wire.Txn, now, length time.Duration) {
 			k.extend(now + length)
 			k.lapses = 0
 		} else if k.isUnused(now) {
-			k.hold = hold{since: now, until: now + length}
+			k.hold = hold{since: now, until: now + length, isOfRead: txn.HasTurn}
 		}
 	}
 }

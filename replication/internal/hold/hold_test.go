@@ -219,3 +219,18 @@ func TestOptimisticWriteDoesNotOvertakeTheHolder(t *testing.T) {
 	s.now += Time
 	s.runs(optimistic("a"), 0, nil)
 }
+
+func TestOptimisticBlindWriteYieldsToALaterReadOfACycle(t *testing.T) {
+	s := &scene{T: t}
+	later := s.reader("a", "b")
+	later.op.Txn.HasTurn = true
+	s.runs(later, 1, nil)
+
+	c := s.writer("b", atVersion("c", 1), atVersion("a", 1))
+	c.op.Txn.IsOptimistic = true
+	_, err := s.table.Admit(&c.Request, c.op, s.now)
+	if failed, ok := errors.AsType[*wire.CheckError](err); !ok || failed.Index != 1 {
+		t.Fatalf("got %v, want a failure of the check of a", err)
+	}
+	s.waits(s.reader("a"), Time)
+}

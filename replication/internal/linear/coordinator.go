@@ -182,7 +182,7 @@ func (c *coordinator) Fail(err error, response []byte) {
 		c.respond(e, response)
 		return
 	}
-	if t.AnyCheck || (failed.Index == 0 && len(t.Reads) == 0) {
+	if t.AnyCheck || t.IsOptimistic || (failed.Index == 0 && len(t.Reads) == 0) {
 		failed.Node = e.Self.Number()
 		c.respond(e, wire.AppendOpWriteError(nil, failed))
 		return

@@ -1,6 +1,7 @@
 package linear
 
 import (
+	"errors"
 	"time"
 
 	"kvd/replication/internal/hold"
@@ -47,6 +48,9 @@ func (r *casOp) awaitsHolds(e *env.Env, l *leaderOp, op *wire.Op) (bool, error) 
 	wait, err := l.holds.Admit(r.turn, op, e.Now.Since)
 	if wait == 0 {
 		r.leaveHolds()
+		if failed, ok := errors.AsType[*wire.CheckError](err); ok {
+			failed.Node = e.Self.Number()
+		}
 		return false, err
 	}
 	// The holder may be about to wait for the intents of this transaction in other partitions.

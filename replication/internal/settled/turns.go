@@ -83,7 +83,7 @@ func (r *Reader) updateTurns(t *wire.Txn, deadline time.Duration) {
 			return
 		}
 		share := wire.NewTransact(&wire.Txn{Checks: shares[part], Hold: t.Hold,
-			HoldMillis: t.HoldMillis})
+			HasTurn: t.HasTurn, HoldMillis: t.HoldMillis})
 		r.send(e, share, deadline, func([]byte) {})
 	}
 }

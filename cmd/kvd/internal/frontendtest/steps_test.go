@@ -324,15 +324,22 @@ func TestBusyQueuesDoNotStarveATransaction(t *testing.T) {
 				}
 
 				conn := c.process(1).dial(viaRedis)
-				for _, other := range []string{"z", "x", "q", "x"} {
+				for _, lines := range [][]string{
+					{"SET y 0 GET", "SET z 0 GET"},
+					{"SET y 0 GET", "SET x 0 GET"},
+					{"SET y 0 GET", "SET q 0 GET"},
+					{"SET y 0 GET", "SET x 0 GET"},
+					{"EVAL redis.call('set','y',0,'get');redis.call('set','x',0,'get') 0"},
+					{"EVAL redis.call('set','x',0,'get');redis.call('set','y',0,'get') 0"},
+				} {
+					q := request{isMulti: true}
+					for _, line := range lines {
+						q.commands = append(q.commands, command{protocol: viaRedis, line: line})
+					}
 					time.Sleep(113 * time.Millisecond)
 					began := time.Now()
-					r := conn.do(request{isMulti: true, commands: []command{
-						{protocol: viaRedis, line: "SET y 0 GET"},
-						{protocol: viaRedis, line: "SET " + other + " 0 GET"},
-					}})
-					if took := time.Since(began); r.failure != nil || took > 300*time.Millisecond {
-						t.Errorf("the transaction on y and %s took %v: %v", other, took, r.failure)
+					if r, took := conn.do(q), time.Since(began); r.failure != nil || took > 300*time.Millisecond {
+						t.Errorf("%q took %v: %v", lines, took, r.failure)
 					}
 				}
 			})
