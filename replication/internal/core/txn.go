@@ -23,6 +23,9 @@ func (s *Shard) divertTxn(from env.Origin, op *wire.Op, raw []byte, deadline tim
 		s.Env.Reject(from, wire.ErrOnlyForMembers)
 		return true
 	case t.Step != nil || !t.SpansPartitions():
+		if t.HasTurn && isFromClient { // its cycle may end with a snapshot of several partitions
+			s.settled.Turns.NoteTurn(s.Env, t)
+		}
 		return false
 	}
 

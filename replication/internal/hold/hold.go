@@ -222,7 +222,9 @@ func (t *Table) renew(txn *wire.Txn, now, length time.Duration) {
 			k.extend(now + length)
 			k.lapses = 0
 		} else if k.isUnused(now) {
-			k.hold = hold{since: now, until: now + length, isOfRead: txn.HasTurn}
+			// Such holds are taken in no order, so only short ones may make other cycles wait.
+			isOfRead := txn.HasTurn && txn.HoldMillis == 0
+			k.hold = hold{since: now, until: now + length, isOfRead: isOfRead}
 		}
 	}
 }

@@ -50,8 +50,8 @@ func (op *vectorOp) width() int {
 	return op.window
 }
 
-// noteTurn is called when a client has taken or renewed holds.
-func (t *Turns) noteTurn(e *env.Env, txn *wire.Txn) {
+// NoteTurn is called when a client has taken or renewed holds.
+func (t *Turns) NoteTurn(e *env.Env, txn *wire.Txn) {
 	until := e.Now.Since + turnMemory + time.Duration(txn.HoldMillis)*time.Millisecond
 	t.until.Store(max(t.until.Load(), int64(until)))
 }
@@ -67,7 +67,7 @@ func (r *Reader) updateTurns(t *wire.Txn, deadline time.Duration) {
 
 	checks := slices.Clip(t.Checks)
 	if t.Hold {
-		r.Turns.noteTurn(e, t)
+		r.Turns.NoteTurn(e, t)
 		for _, key := range t.Reads {
 			checks = append(checks, wire.Check{Key: key})
 		}

@@ -399,7 +399,7 @@ func (op *vectorOp) Wake(e *env.Env) {
 func (op *vectorOp) succeed(e *env.Env) {
 	op.Now = e.Clocks.ExpiryTime()
 	if op.txn.WaitsForHold() {
-		op.reader.Turns.noteTurn(e, op.txn)
+		op.reader.Turns.NoteTurn(e, op.txn)
 	}
 	if op.txn != nil {
 		op.end(e, op.txnResponse(e))
