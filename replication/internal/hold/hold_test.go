@@ -234,3 +234,11 @@ func TestOptimisticBlindWriteYieldsToALaterReadOfACycle(t *testing.T) {
 	}
 	s.waits(s.reader("a"), Time)
 }
+
+func TestLongHoldOfALaterReadDefersNoRead(t *testing.T) {
+	s := &scene{T: t}
+	later := s.reader("a")
+	later.op.Txn.HasTurn, later.op.Txn.HoldMillis = true, 5000
+	s.runs(later, 1, nil)
+	s.waits(s.reader("a"), 0)
+}
