@@ -32,7 +32,7 @@ var (
 	fileName = regexp.MustCompile(`^(files/[^/]+/[0-9a-f]{64}-[A-Z2-7]{8}(\.part\d+)?|` +
 		`backups/\d{8}T\d{6}Z/[^/]+\.json\.part\d+)$`)
 	markName = regexp.MustCompile(`^((files/_clock|backups/probe)/[A-Z2-7]{26}|` +
-		`claims/\d{8}T\d{6}Z/[0-9a-f]+_[0-9a-f-]*_[^/]+|` +
+		`claims/\d{8}T\d{6}Z/` + claimPattern + `|` +
 		`index/\d{8}T\d{6}Z-[^/]+|pruned/\d{8}T\d{6}Z)(\.part\d+)?$`)
 )
 

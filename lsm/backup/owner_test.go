@@ -117,6 +117,57 @@ func TestCopyCannotOverwriteAPartWithTheSameTimestamp(t *testing.T) {
 	})
 }
 
+// A member that only one of two clusters has once added its part to the other's backup, and a
+// prune then took their histories for one.
+func TestNewMemberStaysOutOfTheOtherClustersBackup(t *testing.T) {
+	t.Parallel()
+	type member struct {
+		node    string
+		members []string
+		set     uint64
+		isCopy  bool
+	}
+	for name, c := range map[string]struct {
+		first, second member
+		want          error
+	}{
+		"new in the copy": {member{"a", []string{"a", "b"}, 1, false},
+			member{"c", []string{"a", "c"}, 2, true}, backup.ErrMomentTaken},
+		"new in the original": {member{"a", []string{"a", "c"}, 2, true},
+			member{"b", []string{"a", "b"}, 1, false}, backup.ErrMomentTaken},
+		"down in the original": {member{"a", []string{"a", "b"}, 1, false},
+			member{"b", []string{"a", "b"}, 2, true}, backup.ErrMomentTaken},
+		"the only members": {member{"a", []string{"a"}, 0, false},
+			member{"c", []string{"c"}, 0, true}, backup.ErrMomentTaken},
+		"peers of one copy": {member{"a_1 x", []string{"a_1 x", "c"}, 2, true},
+			member{"c", []string{"a_1 x", "c"}, 2, true}, nil},
+		"a moved directory": {member{"a", []string{"a", "b"}, 1, false},
+			member{"b", []string{"a", "b"}, 1, true}, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			first, second := newDatabase(t).checkpoint(), newDatabase(t).checkpoint()
+			second.Moment = first.Moment
+			synctest.Test(t, func(t *testing.T) {
+				s := newMemory()
+				save := func(from backup.Source, m member) error {
+					from.Node, from.Members, from.Set = m.node, m.members, m.set
+					if m.isCopy {
+						from.OnList = func([]backup.Backup) error { return backup.ErrCopy }
+					}
+					_, err := backup.Save(t.Context(), s, from, nil)
+					return err
+				}
+				must(t, save(first, c.first))
+				claim := s.names("claims/")[0]
+				s.objects[claim+".part7"] = s.objects[claim] // as in a directory, during the write
+				if err := save(second, c.second); !errors.Is(err, c.want) {
+					t.Errorf("the second member got %v, want %v", err, c.want)
+				}
+			})
+		})
+	}
+}
+
 func TestOnlyTheOriginalContinuesBackupsThatNameNoDirectory(t *testing.T) {
 	t.Parallel()
 	for name, makeCopy := range copiers {
