@@ -21,7 +21,11 @@ type claim struct {
 	generation, set, kind, node, instance string
 }
 
-const copyKind, ownerKind = "copy", "owner"
+const (
+	copyKind  = "copy"
+	ownerKind = "owner"
+	noSet     = "0" // the node has taken its checkpoint independently
+)
 
 // The node's name is not the last field, because tier.Dir appends a suffix while it writes.
 const claimPattern = `([0-9a-f]+)_([0-9a-f]+)_(copy|owner)_([^/]+)_([0-9a-f-]*)`
@@ -50,7 +54,9 @@ func parseClaim(name string) claim {
 	return claim{f[1], f[2], f[3], f[4], f[5]}
 }
 
-// excludes reports whether p must not be in one backup with the part that c announces.
+// excludes reports whether p must not be in one backup with the part that c announces. The name
+// of the node is not enough: a member may have joined only one of two clusters. Its part would
+// connect their histories, and a prune of one would remove the other.
 func (c claim) excludes(p *Part) bool {
 	own := claimOf(p)
 	switch {
@@ -58,14 +64,14 @@ func (c claim) excludes(p *Part) bool {
 		return true
 	case c.node == own.node:
 		return c.instance != own.instance
-	case c.kind == copyKind || p.IsCopy:
-		// A member that has joined only one of two clusters has a name of its own. Its part would
-		// connect their histories, and a prune of one would remove the other.
-		isPeer := slices.ContainsFunc(p.Members,
-			func(m string) bool { return url.PathEscape(m) == c.node })
-		return c.set != own.set || !isPeer
+	case c.set != noSet && own.set != noSet:
+		return c.set != own.set
+	case c.kind == ownerKind && !p.IsCopy: // such as a standalone node beside a cluster
+		return false
 	}
-	return false
+	isPeer := slices.ContainsFunc(p.Members,
+		func(m string) bool { return url.PathEscape(m) == c.node })
+	return c.set != own.set || c.kind != own.kind || !isPeer
 }
 
 // claimMoment fails with [ErrMomentTaken] if another copy of the data saves a backup with the
