@@ -66,6 +66,9 @@ type hold struct {
 	isOfRead bool
 	reading  *Request // that read, until it is done
 	lapses   int      // of the holds before it, up to maxLapses
+	// yieldsToLong is set for a long hold that a later read of a cycle has taken. Those are taken
+	// in no order, so two cycles with long holds would wait for each other.
+	yieldsToLong bool
 
 	hasState          bool // the read has returned this version and revision
 	version, revision uint64
@@ -132,7 +135,7 @@ func (t *Table) admitRead(r *Request, txn *wire.Txn, now time.Duration) (time.Du
 		if k.readers[0] != r || len(k.writers) > 0 {
 			return max(r.Limit-now, 0), nil
 		}
-		if k.defersReads() {
+		if k.defersReads() && !(k.yieldsToLong && txn.HoldMillis > 0) {
 			freeAt = max(freeAt, k.until)
 		}
 	}
@@ -222,9 +225,8 @@ func (t *Table) renew(txn *wire.Txn, now, length time.Duration) {
 			k.extend(now + length)
 			k.lapses = 0
 		} else if k.isUnused(now) {
-			// Such holds are taken in no order, so only short ones may make other cycles wait.
-			isOfRead := txn.HasTurn && txn.HoldMillis == 0
-			k.hold = hold{since: now, until: now + length, isOfRead: isOfRead}
+			k.hold = hold{since: now, until: now + length, isOfRead: txn.HasTurn,
+				yieldsToLong: txn.HoldMillis > 0}
 		}
 	}
 }

@@ -235,10 +235,14 @@ func TestOptimisticBlindWriteYieldsToALaterReadOfACycle(t *testing.T) {
 	s.waits(s.reader("a"), Time)
 }
 
-func TestLongHoldOfALaterReadDefersNoRead(t *testing.T) {
+func TestLongHoldOfALaterReadDefersOnlyShortReads(t *testing.T) {
 	s := &scene{T: t}
 	later := s.reader("a")
 	later.op.Txn.HasTurn, later.op.Txn.HoldMillis = true, 5000
 	s.runs(later, 1, nil)
-	s.waits(s.reader("a"), 0)
+	short, long := s.reader("a"), s.reader("a")
+	s.waits(short, Time)
+	s.table.Leave(&short.Request)
+	long.op.Txn.HoldMillis = 5000
+	s.waits(long, 0)
 }

@@ -171,12 +171,17 @@ func TestLargeCommandSucceedsBesideWritersOfItsKeys(t *testing.T) {
 		var isOver atomic.Bool
 		var writers sync.WaitGroup
 		var added atomic.Int64
-		for _, spread := range []int{1, n} {
+		// The command's first read, of 1,024 keys, includes only the first of the hot keys.
+		const script = "EVAL return(redis.call('set',KEYS[1],(redis.call('get',KEYS[1])or(0))+1)) 1"
+		for _, w := range []struct {
+			command       string
+			first, spread int
+		}{{"INCR", 1, 1}, {"INCR", 1, n}, {script, 1500, 1}, {script, 1700, 1}, {script, 1900, 1}} {
 			conn := r.process(1).dial(viaRedis)
 			writers.Go(func() {
 				for i := 0; !isOver.Load(); time.Sleep(10 * time.Millisecond) {
 					i += 37
-					conn.expect(t, fmt.Sprint("INCR k", 1+i%spread, " => "))
+					conn.expect(t, fmt.Sprint(w.command, " k", w.first+i%w.spread, " => "))
 					added.Add(1)
 				}
 			})
