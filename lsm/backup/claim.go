@@ -18,23 +18,29 @@ const copyDelay = 2 * time.Second
 
 // claim says which part a Save is about to write. Its fields are those of its object's name.
 type claim struct {
-	generation, set, kind, node, instance string
+	generation, set string
+	members         string // a hash of their names
+	kind            string
+	node, instance  string
 }
 
 const (
 	copyKind  = "copy"
 	ownerKind = "owner"
-	noSet     = "0" // the node has taken its checkpoint independently
+	none      = "0" // as the set of an independent checkpoint, or the members of a standalone node
 )
 
 // The node's name is not the last field, because tier.Dir appends a suffix while it writes.
-const claimPattern = `([0-9a-f]+)_([0-9a-f]+)_(copy|owner)_([^/]+)_([0-9a-f-]*)`
+const claimPattern = `([0-9a-f]+)_([0-9a-f]+)_([0-9a-f]+)_(copy|owner)_([^/]+)_([0-9a-f-]*)`
 
 var claimName = regexp.MustCompile(`^` + claimPattern + `(\.part\d+)?$`)
 
 func claimOf(p *Part) claim {
 	c := claim{generation: fmt.Sprintf("%x", p.Generation), set: fmt.Sprintf("%x", p.Set),
-		kind: ownerKind, instance: p.Instance, node: url.PathEscape(p.Node)}
+		members: none, kind: ownerKind, node: url.PathEscape(p.Node), instance: p.Instance}
+	if len(p.Members) > 0 {
+		c.members = sumOf(fmt.Appendf(nil, "%q", slices.Sorted(slices.Values(p.Members))))[:8]
+	}
 	if p.IsCopy {
 		c.kind = copyKind
 	}
@@ -42,7 +48,7 @@ func claimOf(p *Part) claim {
 }
 
 func (c claim) String() string {
-	return strings.Join([]string{c.generation, c.set, c.kind, c.node, c.instance}, "_")
+	return strings.Join([]string{c.generation, c.set, c.members, c.kind, c.node, c.instance}, "_")
 }
 
 // parseClaim decodes the last element of a name. An invalid one excludes every part.
@@ -51,27 +57,26 @@ func parseClaim(name string) claim {
 	if f == nil {
 		return claim{}
 	}
-	return claim{f[1], f[2], f[3], f[4], f[5]}
+	return claim{f[1], f[2], f[3], f[4], f[5], f[6]}
 }
 
-// excludes reports whether p must not be in one backup with the part that c announces. The name
-// of the node is not enough: a member may have joined only one of two clusters. Its part would
-// connect their histories, and a prune of one would remove the other.
-func (c claim) excludes(p *Part) bool {
-	own := claimOf(p)
+// excludes reports whether two parts must not be in one backup. The names of their nodes are not
+// enough: a member may have joined only one of two clusters. Its part would connect their
+// histories, and a prune of one would remove the other.
+func (c claim) excludes(other claim) bool {
 	switch {
-	case c.generation != own.generation:
+	case c.generation != other.generation:
 		return true
-	case c.node == own.node:
-		return c.instance != own.instance
-	case c.set != noSet && own.set != noSet:
-		return c.set != own.set
-	case c.kind == ownerKind && !p.IsCopy: // such as a standalone node beside a cluster
+	case c.node == other.node:
+		return c.instance != other.instance
+	case c.set == other.set && c.set != none:
 		return false
+	case c.kind == copyKind || other.kind == copyKind:
+		return c.set != other.set || c.kind != other.kind || c.members != other.members
 	}
-	isPeer := slices.ContainsFunc(p.Members,
-		func(m string) bool { return url.PathEscape(m) == c.node })
-	return c.set != own.set || c.kind != own.kind || !isPeer
+	// A member that is cut off has a set of its own, and must not displace its peers. A standalone
+	// node may share the schedule of a cluster; see ownParts.
+	return c.members != other.members && c.members != none && other.members != none
 }
 
 // claimMoment fails with [ErrMomentTaken] if another copy of the data saves a backup with the
@@ -81,10 +86,11 @@ func (c claim) excludes(p *Part) bool {
 // lists the claims of the moment. Of two that conflict, at least one sees the other.
 func claimMoment(ctx context.Context, s tier.Store, p *Part) error {
 	prefix := claimsPrefix + momentName(p.Moment) + "/"
+	own := claimOf(p)
 	check := func() error {
 		claims, err := listOwn(ctx, s, prefix)
 		for _, c := range claims {
-			if parseClaim(strings.TrimPrefix(c.Name, prefix)).excludes(p) {
+			if parseClaim(strings.TrimPrefix(c.Name, prefix)).excludes(own) {
 				return fmt.Errorf("%w: %s", ErrMomentTaken, p.Moment)
 			}
 		}
@@ -97,13 +103,12 @@ func claimMoment(ctx context.Context, s tier.Store, p *Part) error {
 			return ctx.Err()
 		case <-time.After(copyDelay):
 		}
-		// A copy that has already lost leaves no claim, which would stop the slower members of the
-		// original.
-		if err := check(); err != nil {
-			return err
-		}
 	}
-	if err := putMark(ctx, s, prefix+claimOf(p).String()); err != nil {
+	// A node that has already lost leaves no claim, which would stop the winner's slower members.
+	if err := check(); err != nil {
+		return err
+	}
+	if err := putMark(ctx, s, prefix+own.String()); err != nil {
 		return err
 	}
 	return check()

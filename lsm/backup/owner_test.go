@@ -141,6 +141,12 @@ func TestNewMemberStaysOutOfTheOtherClustersBackup(t *testing.T) {
 			member{"c", []string{"c"}, 0, true}, backup.ErrMomentTaken},
 		"unaware of being a copy": {member{"a", []string{"a", "b"}, 1, false},
 			member{"c", []string{"a", "c"}, 2, false}, backup.ErrMomentTaken},
+		"stopped and unaware": {member{"a", []string{"a", "b"}, 1, false},
+			member{"c", []string{"a", "b", "c"}, 0, false}, backup.ErrMomentTaken},
+		"a peer is cut off": {member{"c", []string{"c", "a", "b"}, 1, false},
+			member{"a", []string{"a", "b", "c"}, 2, false}, nil},
+		"during a join": {member{"a", []string{"a", "b"}, 1, false},
+			member{"b", []string{"a", "b", "c"}, 1, false}, nil},
 		"stopped members": {member{"a", []string{"a", "b"}, 0, false},
 			member{"b", []string{"a", "b"}, 0, true}, backup.ErrMomentTaken},
 		"stopped peers of one copy": {member{"a", []string{"a", "b"}, 0, true},
@@ -169,6 +175,9 @@ func TestNewMemberStaysOutOfTheOtherClustersBackup(t *testing.T) {
 				s.objects[claim+".part7"] = s.objects[claim] // as in a directory, during the write
 				if err := save(second, c.second); !errors.Is(err, c.want) {
 					t.Errorf("the second member got %v, want %v", err, c.want)
+				}
+				if c.want != nil && len(s.names("claims/")) != 2 {
+					t.Error("the second member has left a claim, which would stop the peers of the first")
 				}
 			})
 		})
