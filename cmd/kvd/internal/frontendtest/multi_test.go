@@ -50,10 +50,12 @@ func TestAdjacentCommandsOfAMultiAreAtomic(t *testing.T) {
 		var executed atomic.Int64
 		for i := range 8 {
 			conn := r.process(i % 2).dial(viaRedis)
+			// Clients with the same order would get equal results even if their commands alternated.
+			first, second := fmt.Sprint(1+i/4), fmt.Sprint(2-i/4)
 			clients.Go(func() {
 				for !isOver.Load() {
 					a, b := fmt.Sprint("{a", i%4, "}"), fmt.Sprint("{b", i%3, "}")
-					got := conn.multi("INCR "+a+"1", "INCR "+a+"2", "INCR "+b+"1", "PING", "INCR "+b+"2")
+					got := conn.multi("INCR "+a+first, "INCR "+a+second, "INCR "+b+first, "PING", "INCR "+b+second)
 					x := got.results()
 					if got.has(unknown) || got.has(notExecuted) || x[0] != x[1] || x[2] != x[4] || x[3] != "PONG" {
 						t.Errorf("client %d: %v", i, got)
