@@ -79,6 +79,7 @@ func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 
 // Requests that only waited for a dead leader counted as load, which gave that leader more time.
 func TestWaitingRequestsDoNotDelayAFailover(t *testing.T) {
+	testform.Slow(t)
 	key := []byte("atomic/popular")
 	for name, op := range map[string]*wire.Op{
 		"reads":      {Kind: wire.KindRead, Key: key},

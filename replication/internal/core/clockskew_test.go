@@ -145,6 +145,7 @@ func TestLeaderWithASlowClockServesNoExpiredValue(t *testing.T) {
 
 // A node with a wrong clock refused every write with a TTL, but remained the leader of its partitions.
 func TestOneWrongClockFailsNoWriteWithATTL(t *testing.T) {
+	testform.Slow(t)
 	for _, skew := range []time.Duration{2 * time.Second, -2 * time.Second, time.Hour, -time.Hour} {
 		s := sim.AtomicCluster(t, 3, 3)
 		if err := s.PutFor(s.Nodes[0], "first", time.Minute); err != nil {

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/dynamo/gossip"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
@@ -19,6 +20,7 @@ import (
 )
 
 func TestUnconfirmedSuspectIsNotMarkedDown(t *testing.T) {
+	testform.Slow(t)
 	sim.CheckNecessary(t, env.Switches{Confirm: true}, func(off env.Switches) error {
 		s := sim.QuietCluster(t, 3, off)
 		// n1 receives no messages from n3, and ignores the heartbeats that n2 relays because they

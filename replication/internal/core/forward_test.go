@@ -19,6 +19,7 @@ import (
 // A client that is connected to only one node has most of its writes forwarded. If the owner that
 // has received a write crashes, that node repeats the write at another owner.
 func TestForwardedWriteSucceedsWhenItsOwnerCrashes(t *testing.T) {
+	testform.Slow(t)
 	// The owner crashes before the write arrives, before it is replicated, or before the response.
 	for after := time.Duration(0); after < 2*time.Millisecond; after += 500 * time.Microsecond {
 		s := sim.QuietCluster(t, 5, env.Switches{})
@@ -231,6 +232,7 @@ func checkQueuedForward(t *testing.T, silence time.Duration) {
 
 // A relay continues at the next owner only if that can help, and is safe.
 func TestForwardsOfARefusedWrite(t *testing.T) {
+	testform.Slow(t)
 	fill := func(n *sim.Node) { n.Disk.Full = true }
 	for name, c := range map[string]struct {
 		prepare  func(owner *sim.Node)
@@ -317,6 +319,7 @@ func TestRelayCountsNoDeadMemberAsHavingSpace(t *testing.T) {
 
 // Only the first write of a batch decided whether it needs room.
 func TestRelayStopsForBatchWithAnyPut(t *testing.T) {
+	testform.Slow(t)
 	for _, c := range []struct {
 		isDelete [2]bool
 		want     error

@@ -133,6 +133,7 @@ func TestReadinessDoesNotWaitForNodesThatAreDown(t *testing.T) {
 // linearizable bucket may precede their recovery. If that made them unready, a load balancer would be left without
 // any node.
 func TestFirstLinearizableBucketKeepsNodesReady(t *testing.T) {
+	testform.Slow(t)
 	s := sim.New(t, 1, func(c *sim.Setup) {
 		*c = sim.Setup{Nodes: 3, Replicas: 3, Moves: true, Length: time.Second,
 			Faults: simnet.Faults{Delay: time.Millisecond}}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/simnet"
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/cluster/testdata/singleowner"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
@@ -96,6 +97,7 @@ func TestAddedModeStoresOnTheFirstOwner(t *testing.T) {
 // A first owner that has lost its disk fails reads until it has caught up, instead of reporting that
 // the key does not exist.
 func TestAddedModeDoesNotReadFromAnEmptyReplica(t *testing.T) {
+	testform.Slow(t)
 	const key = "solo/k"
 	s := singleOwnerCluster(t)
 	owners, _ := s.Owners(key)

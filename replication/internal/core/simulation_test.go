@@ -18,6 +18,7 @@ func TestSimulation(t *testing.T) {
 
 // TestApplicationSimulation checks S17, which is what an application observes of its own keys.
 func TestApplicationSimulation(t *testing.T) {
+	testform.Slow(t)
 	testform.SkipRace(t, "each seed has one goroutine, and TestSimulation covers the workers")
 	seeds := testform.Size[uint64](1, 2, 8)
 	if ring.Partitions < 1024 && !testing.Short() {
@@ -69,6 +70,7 @@ func TestBatchSimulation(t *testing.T) {
 // TestBulkSimulation runs the simulator with clients that write as PutAll does: their batches are
 // independent, and all their writes wait for the responsive replicas.
 func TestBulkSimulation(t *testing.T) {
+	testform.Slow(t)
 	testform.SkipRace(t, "each seed has one goroutine, and TestSimulation covers the workers")
 	seeds := testform.Size[uint64](1, 2, 4)
 	if ring.Partitions < 1024 && !testing.Short() {

@@ -162,6 +162,7 @@ func TestReplyTakesTwoRoundTripsForAnyNumberOfPartitions(t *testing.T) {
 // All clients want the same eight keys, which are in four partitions. Without Settles, only the
 // coordinators can release them.
 func TestContendedTransactionsAllCommit(t *testing.T) {
+	testform.Slow(t)
 	for _, c := range []struct {
 		roundTrip    time.Duration
 		clients      int
@@ -236,6 +237,7 @@ func TestEveryTryHasTheAgeOfTheFirst(t *testing.T) {
 }
 
 func TestKeysAreFreeWithinASecondOfTheCoordinatorsDeath(t *testing.T) {
+	testform.Slow(t)
 	for _, fault := range []string{"crash", "pause"} {
 		p := newPair(t)
 		for messages, isOver := 0, false; !isOver; messages++ {

@@ -37,6 +37,7 @@ func TestKeyOfAnIntentIsNotSettled(t *testing.T) {
 
 // Five clients each keep incrementing two of the hundred keys together.
 func TestSnapshotBesideTransactionsAcrossPartitionsNeverFails(t *testing.T) {
+	testform.Slow(t)
 	const pairs = 5
 	for _, c := range []struct {
 		nodes     int

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
@@ -70,6 +71,7 @@ func countSent(s *sim.Cluster) map[env.Kind]int {
 }
 
 func TestEveryNodeReadsWithoutTheLeader(t *testing.T) {
+	testform.Slow(t)
 	for _, shape := range [][2]int{{1, 1}, {2, 2}, {3, 3}, {5, 3}, {5, 5}} {
 		s := sim.AtomicCluster(t, shape[0], shape[1])
 		put(t, s, s.Nodes[0], key, "v")
@@ -112,6 +114,7 @@ func TestReplicaThatHasMissedAWriteIsNotRead(t *testing.T) {
 
 // Rule 2: all replicas have applied a write, and lose it in a power failure.
 func TestUnsyncedRecordIsNotRead(t *testing.T) {
+	testform.Slow(t)
 	for range 4 { // each crash may keep some unsynced writes
 		s := sim.AtomicCluster(t, 3, 3)
 		owners, _ := s.Owners(key)
@@ -178,6 +181,7 @@ func wantAgreement(t *testing.T, s *sim.Cluster, owners []*sim.Node) {
 
 // Rule 3.
 func TestCopiedRecordIsNotRead(t *testing.T) {
+	testform.Slow(t)
 	s, owners := failProposal(t)
 	owners[0].Crash()
 	owners[0].Start()
@@ -187,6 +191,7 @@ func TestCopiedRecordIsNotRead(t *testing.T) {
 
 // Rule 5.
 func TestFailedProposalCannotBeChosenAfterTheLeaderHasMissedIt(t *testing.T) {
+	testform.Slow(t)
 	s, owners := failProposal(t)
 	wantAgreement(t, s, owners)
 }
@@ -322,6 +327,7 @@ func TestLocalDiskThatHangsDoesNotBlockARead(t *testing.T) {
 }
 
 func TestKeyThatIsNeverSettledSeldomRequestsStamps(t *testing.T) {
+	testform.Slow(t)
 	s, owners := failProposal(t)
 	s.Until(t, "the proposal is durable", func() bool { return recordOf(owners[2], []byte(key)).Exists() })
 	owners[0].Disk.LimitFreeSpace(1 << 40)
@@ -346,6 +352,7 @@ func TestKeyThatIsNeverSettledSeldomRequestsStamps(t *testing.T) {
 }
 
 func TestOwnerWithANewDiskIsAvoided(t *testing.T) {
+	testform.Slow(t)
 	for lost := 1; lost < 3; lost++ {
 		s := sim.AtomicCluster(t, 3, 3)
 		owners, _ := s.Owners(key)

@@ -23,6 +23,7 @@ func TestSnapshotSimulation(t *testing.T) {
 }
 
 func TestMostReadsOfTheSnapshotSimulationAreSettled(t *testing.T) {
+	testform.Slow(t)
 	settled, unsettled, snapshots := 0, 0, 0
 	for seed := range uint64(8) {
 		s := sim.Simulate(t, seed+1, sim.DrawSnapshots)
@@ -152,6 +153,7 @@ func (c chain) run(t *testing.T, seed uint64) {
 }
 
 func TestSnapshotNeverHasALaterWriteWithoutAnEarlierOne(t *testing.T) {
+	testform.Slow(t)
 	for _, c := range []chain{
 		{nodes: 3, hot: 2, pause: 40 * time.Millisecond},
 		{nodes: 5, hot: 2, pause: 40 * time.Millisecond},
@@ -190,6 +192,7 @@ func writeAtRandom(t *testing.T, s *sim.Cluster, n *sim.Node, keys [][]byte, cli
 }
 
 func TestLargeSnapshotBesideWritersDelaysThemOnlyBriefly(t *testing.T) {
+	testform.Slow(t)
 	for _, nodes := range []int{3, 5} {
 		s := sim.AtomicCluster(t, nodes, 3)
 		keys := keysOf(10_000)
@@ -220,6 +223,7 @@ func TestLongHoldDoesNotOutlastAForwardedWrite(t *testing.T) {
 }
 
 func TestHoldOfADeadNodeEndsByItself(t *testing.T) {
+	testform.Slow(t)
 	s := sim.AtomicCluster(t, 5, 3)
 	_, others := s.Owners("atomic/0")
 	keys := keysOf(100)

@@ -135,6 +135,7 @@ func TestBlindWritesSupersedeValuesOfOtherReplicas(t *testing.T) {
 // An owner's writes reach only the third replica, because its link to the coordinator of the later
 // writes is closed or silently broken.
 func TestWriteWithoutContextAroundBrokenLink(t *testing.T) {
+	testform.Slow(t)
 	const keys = 100
 	for name, breaks := range map[string]func(s *sim.Cluster, a, b *sim.Node){
 		"closed": func(s *sim.Cluster, a, b *sim.Node) {
@@ -204,6 +205,7 @@ func lagBehind(t *testing.T, s *sim.Cluster, key string) (lagging *sim.Node) {
 }
 
 func TestWriteReplacesValueThatItsCoordinatorLacks(t *testing.T) {
+	testform.Slow(t)
 	for _, isLWW := range []bool{false, true} {
 		for _, clock := range []time.Duration{0, -time.Minute} {
 			for _, level := range []ring.Level{ring.One, ring.Quorum, ring.All} {
@@ -303,6 +305,7 @@ func TestConcurrentWritesDoNotEraseEachOther(t *testing.T) {
 
 // The client of the first write has no deadline, and gives up while its coordinator is delayed.
 func TestDelayedWriteDoesNotReplaceLaterOne(t *testing.T) {
+	testform.Slow(t)
 	for name, delay := range map[string]func(s *sim.Cluster, n *sim.Node){
 		"before the local write": func(s *sim.Cluster, n *sim.Node) {
 			n.Slow = time.Second
@@ -337,6 +340,7 @@ func TestDelayedWriteDoesNotReplaceLaterOne(t *testing.T) {
 
 // A front end repeats an overloaded write until its timeout, but an unavailable one only for a second.
 func TestOvertakenWriteIsUnavailableOnlyIfItsDiskHasHung(t *testing.T) {
+	testform.Slow(t)
 	for delay, hasOnlyQueued := range map[time.Duration]bool{time.Second: true, 5 * time.Second: false} {
 		s := sim.QuietCluster(t, 3, env.Switches{})
 		var result error

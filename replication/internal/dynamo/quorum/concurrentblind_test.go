@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
@@ -49,6 +50,7 @@ func TestConcurrentPutsWithoutContextShowOneValue(t *testing.T) {
 
 // The older value has the later timestamp, and no witness could tell.
 func TestPutInASplitNetworkIsNotHidden(t *testing.T) {
+	testform.Slow(t)
 	for name, op := range map[string]wire.Op{"ONE": {Level: ring.One}, "sloppy": {Sloppy: true}} {
 		s := sim.QuietCluster(t, 5, env.Switches{})
 		owners, others := s.Owners("k")

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sender"
 	"kvd/replication/internal/sim"
@@ -116,6 +117,7 @@ func TestWriteAtOneReplacesAPredecessorThatItCannotFetch(t *testing.T) {
 }
 
 func TestRepeatedPutDoesNotReviveADeletedKey(t *testing.T) {
+	testform.Slow(t)
 	const key = "{k}b"
 	for _, deleted := range []string{"never", "before", "after", "after, unseen by the coordinator"} {
 		for _, kind := range []string{"put", "batch", "forwarded"} {

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/internal/dynamo/quorum"
 	"kvd/replication/internal/member/env"
@@ -44,6 +45,7 @@ func withOwnersDown(t *testing.T, down int, prepare func(*sim.Cluster)) (_ *sim.
 }
 
 func TestOnlyOwnersCountTowardEveryLevel(t *testing.T) {
+	testform.Slow(t)
 	for level, down := range map[ring.Level]int{ring.All: 1, ring.Quorum: 2, ring.One: 3} {
 		s, up := withOwnersDown(t, down, func(*sim.Cluster) {})
 		for _, n := range up {

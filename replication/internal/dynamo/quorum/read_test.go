@@ -136,6 +136,7 @@ func oneBehind(t *testing.T, keys int) (s *sim.Cluster, a, c *sim.Node) {
 // If a replica fails while a read queries or repairs it, the read must use another replica instead
 // of waiting until its deadline.
 func TestReadsDoNotWaitForFailedReplica(t *testing.T) {
+	testform.Slow(t)
 	amid := map[string]func(op quorum.OpState) bool{
 		"the repair":       func(op quorum.OpState) bool { return op.IsRepairing },
 		"the object fetch": func(op quorum.OpState) bool { return op.FetchesObject },

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sender"
@@ -121,6 +122,7 @@ func TestAbandonedAttemptDoesNotReturnAfterDelete(t *testing.T) {
 // A repeat is a new version, which a context from before the repeat does not cover. The other client
 // therefore finds the value again, but loses nothing.
 func TestValueReadBeforeItsRepeatRemainsAsASibling(t *testing.T) {
+	testform.Slow(t)
 	for order, want := range map[string][]string{
 		"read replace":        {"other"},
 		"read replace repeat": {"other", "repeated"},
@@ -160,6 +162,7 @@ func TestValueReadBeforeItsRepeatRemainsAsASibling(t *testing.T) {
 
 // The paused node's clock is ahead, and it runs the first attempt after the application has written again.
 func TestLateAttemptOutranksNothing(t *testing.T) {
+	testform.Slow(t)
 	for _, rule := range []version.Policy{version.KeepSiblings, version.LastWriterWins} {
 		for _, pause := range []time.Duration{500 * time.Millisecond, 3 * time.Second} {
 			s := sim.ChangingCluster(t, 3, 3)
@@ -213,6 +216,7 @@ func TestQueueCausesNoRefusal(t *testing.T) {
 }
 
 func TestForwardedWriteIsRepeatedAtAnotherOwner(t *testing.T) {
+	testform.Slow(t)
 	for _, isAttempt := range []bool{false, true} {
 		for after := time.Duration(0); after < 2*time.Millisecond; after += 500 * time.Microsecond {
 			s := sim.ChangingCluster(t, 5, 3)
@@ -295,6 +299,7 @@ func TestContendedKeyIsWritableAfterAClockWasAhead(t *testing.T) {
 }
 
 func TestMarkersAreRetiredOnlyWhenAllMembersRespond(t *testing.T) {
+	testform.Slow(t)
 	s := sim.ChangingCluster(t, 4, 3)
 	owners, others := s.Owners("k")
 	isolate(s, owners[0])
@@ -327,6 +332,7 @@ func TestMarkersAreRetiredOnlyWhenAllMembersRespond(t *testing.T) {
 
 // Only the coordinator retired the marker, so anti-entropy read the whole partition to find the key.
 func TestRetiredMarkerLeavesNothingToAntiEntropy(t *testing.T) {
+	testform.Slow(t)
 	s := sim.ChangingCluster(t, 5, 3)
 	owners, _ := s.Owners("k")
 	if err := repeatAt(t, s, owners[0], "k", "repeated"); err != nil {
@@ -395,6 +401,7 @@ func repeatAt(t *testing.T, s *sim.Cluster, n *sim.Node, key, value string) erro
 
 // The error spoke of too many siblings, which also means that the write has had no effect.
 func TestMarkersOfAKeyAreLimited(t *testing.T) {
+	testform.Slow(t)
 	s := sim.ChangingCluster(t, 3, 3)
 	s.Nodes[2].Crash()
 	for i := range version.MaxMarkers {

@@ -74,6 +74,7 @@ func TestScanFetchesPagesThatDiffer(t *testing.T) {
 // is queried first. In the cases that are not strict, the first fallback replica has the writes
 // instead.
 func TestScanWhenNodesAreSlowOrDown(t *testing.T) {
+	testform.Slow(t)
 	crash := func(s *sim.Cluster, owners ...*sim.Node) {
 		for _, o := range owners {
 			o.Crash()

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/simnet"
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
@@ -16,6 +17,7 @@ import (
 // A flush that is repeated after an unknown outcome deletes only the keys that a scan lists. A key
 // that the scan omits must therefore stay deleted when the only replica of the floor fails.
 func TestKeyThatAScanOmitsForAFloorDoesNotReturn(t *testing.T) {
+	testform.Slow(t)
 	const key = "atomic/{t}k"
 	for _, c := range []struct {
 		name        string

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
@@ -61,6 +62,7 @@ func TestScanWithoutValuesRepairsWithThem(t *testing.T) {
 }
 
 func TestScanWithoutValuesMergesRecordsOfAStaleReplica(t *testing.T) {
+	testform.Slow(t)
 	for _, isSpan := range []bool{false, true} {
 		s, owners := sim.CommitCluster(t)
 		s.MustCommit(t, owners[0], fixture.CommitWrites("old", sim.CommitA))

@@ -91,6 +91,7 @@ func wantListed(t *testing.T, s *sim.Cluster, n *sim.Node, list listing, want ma
 // Only one owner has some puts and deletes, as after an unknown outcome. Once a listing has
 // returned them, they must outlast that owner.
 func TestListedKeysDoNotDisappear(t *testing.T) {
+	testform.Slow(t)
 	for name, list := range listings {
 		for through := range 2 { // the owner that is ahead, or a stale one
 			t.Run(fmt.Sprint(name, through), func(t *testing.T) {
@@ -115,6 +116,7 @@ func TestListedKeysDoNotDisappear(t *testing.T) {
 
 // The stale owner cannot be repaired, but the third has the keys.
 func TestOneFaultyStaleReplicaDelaysNoListing(t *testing.T) {
+	testform.Slow(t)
 	for fault, harm := range map[string]func(*sim.Node){
 		"full": func(n *sim.Node) { n.Disk.Full = true },
 		"slow": func(n *sim.Node) { n.Stalled = 3 * time.Second },
@@ -140,6 +142,7 @@ func TestOneFaultyStaleReplicaDelaysNoListing(t *testing.T) {
 // The disks have filled up one after another, so each has another value of the keys. A listing is
 // the way to free space, and returns the values that a quorum has reached.
 func TestFullClusterCanBeListed(t *testing.T) {
+	testform.Slow(t)
 	for name, list := range listings {
 		t.Run(name, func(t *testing.T) {
 			s := sim.QuietCluster(t, 3, withoutBackgroundRepair)
@@ -178,6 +181,7 @@ func TestListingRepairsInBatches(t *testing.T) {
 
 // The owner that stays and the one that leaves agree, but they are no quorum of the new owners.
 func TestListingDuringAMoveRepairsTheNewOwner(t *testing.T) {
+	testform.Slow(t)
 	for name, list := range listings {
 		t.Run(name, func(t *testing.T) {
 			m := sim.NewScriptedCluster(t, 4, withoutBackgroundRepair)

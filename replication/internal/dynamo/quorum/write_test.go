@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/internal/dynamo/quorum"
 	"kvd/replication/internal/member/env"
@@ -16,6 +17,7 @@ import (
 )
 
 func TestSloppyQuorumAcceptsWritesWithOneOwner(t *testing.T) {
+	testform.Slow(t)
 	sim.CheckNecessary(t, env.Switches{Sloppy: true}, func(off env.Switches) error {
 		s := sim.QuietCluster(t, 5, off)
 		s.MakeSloppy(t)
@@ -141,6 +143,7 @@ func TestSlowOwnerAndItsFallbackCountAsOneReplica(t *testing.T) {
 // A write to which a fallback replica never responded must not stay outstanding, or that node would
 // be ranked last forever.
 func TestWriteToUnresponsiveFallbackDoesNotStayOutstanding(t *testing.T) {
+	testform.Slow(t)
 	s := sim.QuietCluster(t, 5, env.Switches{})
 	owners, others := s.Owners("k")
 	owners[0].Crash()
@@ -264,6 +267,7 @@ func TestAcknowledgedWritesReleaseResources(t *testing.T) {
 }
 
 func TestOnlySyncedWritesSurvivePowerLoss(t *testing.T) {
+	testform.Slow(t)
 	for _, durability := range []lsm.Durability{lsm.Sync, lsm.Async, lsm.NoSync} {
 		s, lost := sim.QuietCluster(t, 3, env.Switches{}), 0
 		for i := range 10 {

@@ -17,6 +17,7 @@ import (
 )
 
 func TestAntiEntropyRepairsMissedWrites(t *testing.T) {
+	testform.Slow(t)
 	sim.CheckNecessary(t, env.Switches{Hints: true, Trees: true}, func(off env.Switches) error {
 		off.Hints = true // only anti-entropy can repair the replica
 		return recoverMissedWrites(t, off)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/simnet"
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
@@ -33,6 +34,7 @@ func countUnreadable(s *sim.Cluster, n *sim.Node, keys int) (missed, failed int)
 // A lost disk held writes that another owner had missed. While the new disk is empty, it must not
 // count toward strict quorums, or QUORUM reads would miss writes acknowledged at QUORUM.
 func TestEmptyDiskDoesNotCountInStrictQuorum(t *testing.T) {
+	testform.Slow(t)
 	const keys = 50
 	s := sim.QuietCluster(t, 3, env.Switches{})
 	a, b, c := s.Nodes[0], s.Nodes[1], s.Nodes[2]
@@ -83,6 +85,7 @@ func TestEmptyDiskDoesNotCountInStrictQuorum(t *testing.T) {
 
 // A new cluster serves requests immediately, even if one of its nodes stops before it has the first topology.
 func TestNewClusterServes(t *testing.T) {
+	testform.Slow(t)
 	for _, missing := range []int{0, 1} {
 		s := sim.DiscoveredCluster(t, 3)
 		for _, n := range s.Nodes[missing:] {
@@ -111,6 +114,7 @@ func TestNewClusterServes(t *testing.T) {
 
 // One of five initial members has stopped, so the bootstrap is incomplete. A new disk then counted like a first one.
 func TestEmptyDiskAwaitsAnOwnerDuringTheBootstrap(t *testing.T) {
+	testform.Slow(t)
 	s := sim.DiscoveredCluster(t, 5)
 	owners, others := s.Owners("k0")
 	wiped, down, stale := owners[0], owners[1], owners[2]
@@ -190,6 +194,7 @@ func readAndScan(s *sim.Cluster, n *sim.Node, isSloppy bool) (failed, missed int
 }
 
 func TestEmptyDiskAwaitsAnOwnerThatIsDown(t *testing.T) {
+	testform.Slow(t)
 	for _, nodes := range []int{3, 5} {
 		s, wiped, down, stale := loseDiskBesideDownOwner(t, nodes)
 		for pause := time.Millisecond; pause < 30*time.Second; pause *= 2 {
@@ -216,6 +221,7 @@ func TestEmptyDiskAwaitsAnOwnerThatIsDown(t *testing.T) {
 
 // The new disk has the first topology, like a node of a new cluster, until it has caught up with the stale owner.
 func TestEmptyDiskAwaitsAnOwnerBeforeItHasTheTopology(t *testing.T) {
+	testform.Slow(t)
 	s, wiped, _, _ := loseDiskBesideDownOwner(t, 3)
 	s.OnSend = func(to *sim.Node, message []byte) {
 		if to == wiped && env.Kind(message[0]) == env.MsgTopology {
@@ -232,6 +238,7 @@ func TestEmptyDiskAwaitsAnOwnerBeforeItHasTheTopology(t *testing.T) {
 }
 
 func TestEmptyDiskDoesNotAwaitADeadOwner(t *testing.T) {
+	testform.Slow(t)
 	s, wiped, down, stale := loseDiskBesideDownOwner(t, 3)
 	down.Lost = true
 	s.RunFor(30 * time.Second)

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
@@ -14,6 +15,7 @@ import (
 // Only the owner that is down has the value, so the others cannot replace it. Five nodes keep enough voters to record
 // the new disk, whereas three do not.
 func TestDeleteBesideALostDiskIsNotUndone(t *testing.T) {
+	testform.Slow(t)
 	for _, c := range []struct {
 		nodes              int
 		isCoordinatorWiped bool

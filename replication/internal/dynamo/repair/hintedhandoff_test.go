@@ -91,6 +91,7 @@ func TestHintedHandoffRepairsMissedWrites(t *testing.T) {
 
 // The window stayed at four hints, because it grew only if they were acknowledged within 50 ms.
 func TestHandoffToDistantNodeTakesFewRoundTrips(t *testing.T) {
+	testform.Slow(t)
 	const keys, roundTrip = 2000, 80 * time.Millisecond
 	s := sim.ChangingCluster(t, 3, 3)
 	holder, unreachable := s.Nodes[0], s.Nodes[2]

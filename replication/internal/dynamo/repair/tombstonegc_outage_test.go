@@ -53,6 +53,7 @@ func TestRestartsDoNotRestartTheGracePeriod(t *testing.T) {
 
 // A full owner accepts no hinted values. Their hints kept the tombstones that filled its disk.
 func TestHintsForOtherKeysDoNotKeepTombstones(t *testing.T) {
+	testform.Slow(t)
 	for _, nodes := range []int{3, 4} { // the coordinator has the hint, or a fallback replica
 		s := sim.QuietCluster(t, nodes, env.Switches{})
 		owners, _ := s.Owners("{t}")

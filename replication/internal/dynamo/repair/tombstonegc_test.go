@@ -170,6 +170,7 @@ func isStored(s *sim.Cluster, key string) bool {
 
 // A tombstone is kept while a node that may store the deleted value is down.
 func TestTombstonesAreKeptWhileANodeIsDown(t *testing.T) {
+	testform.Slow(t)
 	s := sim.QuietCluster(t, 3, env.Switches{})
 	if _, err := s.Put(s.Nodes[0], "k", "v", ring.All, false); err != nil {
 		t.Fatal(err)
@@ -193,6 +194,7 @@ func TestTombstonesAreKeptWhileANodeIsDown(t *testing.T) {
 // A tombstone is kept while a fallback replica has a hint with the deleted value, because a late
 // handoff must find the tombstone.
 func TestTombstonesAreKeptWhileHintsArePending(t *testing.T) {
+	testform.Slow(t)
 	s := sim.QuietCluster(t, 4, env.Switches{Trees: true})
 	owners, others := s.Owners("k")
 	owners[2].Crash()

@@ -74,6 +74,7 @@ func reportAsOld(old *sim.Node, isHeld bool) {
 }
 
 func TestNewClusterStartsAtHighestCommonLevel(t *testing.T) {
+	testform.Slow(t)
 	for seed := range uint64(8) {
 		s := stoppedCluster(t, seed, 1+int(seed%4))
 		isHeld := seed >= 4
@@ -155,6 +156,7 @@ func TestLevelRisesAfterTheLastHoldWithoutANewEpoch(t *testing.T) {
 
 // It may return with a hold or with version 1.2, whatever it has reported before.
 func TestMemberThatIsDownDelaysRise(t *testing.T) {
+	testform.Slow(t)
 	for _, isDeclaredDead := range []bool{false, true} {
 		s := heldCluster(t, 4)
 		last, absent := s.Nodes[2], s.Nodes[3]
@@ -222,6 +224,7 @@ func TestLostReportDoesNotPreventRise(t *testing.T) {
 
 // The version of a node that has joined is unknown until it reports.
 func TestJoinDuringRiseDelaysIt(t *testing.T) {
+	testform.Slow(t)
 	s := heldCluster(t, 3)
 	first, joiner := s.Nodes[0], s.AddSpare("n4")
 	if err := s.ChangeMembers(first, joiner.Joining()); err != nil {
@@ -248,6 +251,7 @@ func TestLostDiskDoesNotRaiseLevel(t *testing.T) {
 
 // Otherwise the others would keep forwarding requests to a leader that cannot serve them.
 func TestMemberThatReturnsWithOlderVersionCountsAsDown(t *testing.T) {
+	testform.Slow(t)
 	for _, isHeld := range []bool{false, true} {
 		s, owners := sim.CommitCluster(t)
 		wantLevel(t, s, ring.Features)
@@ -340,6 +344,7 @@ func TestLowLevelRisesDespiteHoldAndAbsentMember(t *testing.T) {
 
 // Below that level, a member that runs version 1.2 would omit commit records from backups and moves.
 func TestTransactionWaitsForLevelOfTransactions(t *testing.T) {
+	testform.Slow(t)
 	commit := fixture.CommitWrites("1", sim.CommitA, sim.CommitB)
 
 	s := heldCluster(t, 3)

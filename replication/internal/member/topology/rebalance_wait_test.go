@@ -39,6 +39,7 @@ func delayWork(nodes []*sim.Node, delay time.Duration, jobs ...replica.Job) {
 
 // The proposer once abandoned every round after at most 1.6 s.
 func TestJoinFinishesWithSlowVoters(t *testing.T) {
+	testform.Slow(t)
 	s, _ := startJoin(t)
 	delayWork(s.Nodes, 2*time.Second, replica.JobVote)
 	if _, err := s.Settle(time.Minute); err != nil {

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
@@ -42,6 +43,7 @@ func TestHeldClusterIsSloppyByDefault(t *testing.T) {
 }
 
 func TestSloppySettingOfHeldClusterOutlastsTheRise(t *testing.T) {
+	testform.Slow(t)
 	for _, isSet := range []bool{false, true} {
 		s := heldCluster(t, 5)
 		if isSet {

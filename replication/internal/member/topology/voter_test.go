@@ -20,6 +20,7 @@ import (
 // The nodes of a new cluster agree on the disk IDs of the voters without an operator, and all nodes
 // learn them.
 func TestBootstrapAgreesOnVoterDisks(t *testing.T) {
+	testform.Slow(t)
 	for nodes, want := range map[int]int{1: 1, 2: 1, 3: 3, 5: 3, 7: 5} {
 		s := sim.New(t, 1, func(c *sim.Setup) {
 			*c = sim.Setup{Nodes: nodes, Replicas: min(3, nodes), Off: noRebalancer, Length: time.Second,
