@@ -34,6 +34,7 @@ const (
 	unknownKind     = "unknown kind"           // wire value
 	unknownFlags    = "unknown flags"          // wire value
 	whichIsPast     = "which is past"          // wire value
+	forALeader      = "too long for a leader"  // wire value
 )
 
 // causes lists the errors that are recognized by a phrase in their text. They cannot have a status
@@ -56,6 +57,7 @@ var causes = []struct {
 	{ErrDraining, "in the place of another one", ErrClaimed},          // wire value
 	{kv.ErrSuspended, "disk stalled", kv.ErrDiskStalled},              // wire value
 	{nil, "too few voters answer", ring.ErrNoMajority},                // wire value
+	{ErrOverloaded, forALeader, ErrNoLeader},
 }
 
 // Cause returns the reason for a failed request where the protocol carries it only in the text of
@@ -65,7 +67,7 @@ var causes = []struct {
 //   - [*MessageError], without its Kind, if the node could not decode the request
 //   - [errors.ErrUnsupported] if the node does not know the kind of the request or of the change
 //   - [ErrUnknownOption], [ErrExpiryPassed], [ErrOutdatedPlan], [ErrChangeLimit] or [ErrDataLoss]
-//   - [ErrClaimed], [kv.ErrDiskStalled] or [ring.ErrNoMajority]
+//   - [ErrClaimed], [ErrNoLeader], [kv.ErrDiskStalled] or [ring.ErrNoMajority]
 //   - [*version.ContextError], or [*ring.LevelError] without its fields
 func Cause(err error) error {
 	remote, isRemote := errors.AsType[*RemoteError](err)

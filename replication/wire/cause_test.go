@@ -20,7 +20,7 @@ func describeCause(err error) string {
 	for name, sentinel := range map[string]error{
 		"unsupported": errors.ErrUnsupported, "option": ErrUnknownOption, "expiry": ErrExpiryPassed,
 		"plan": ErrOutdatedPlan, "limit": ErrChangeLimit, "loss": ErrDataLoss,
-		"stall": kv.ErrDiskStalled, "majority": ring.ErrNoMajority,
+		"stall": kv.ErrDiskStalled, "majority": ring.ErrNoMajority, "leader": ErrNoLeader,
 	} {
 		if errors.Is(cause, sentinel) {
 			names = append(names, name)
@@ -89,6 +89,8 @@ func TestCauseOfReleasedTexts(t *testing.T) {
 		{StatusBadRequest, "cache buckets: the feature needs feature level 9, but these members hold a " +
 			"lower level: n1; restart them without --max-feature-level", "limit"},
 		{StatusSuspended, "writes are suspended: disk stalled on n1; use another node", "stall"},
+		// Since version 2.0.
+		{StatusOverloaded, "overloaded: the write has waited too long for a leader of its partition", "leader"},
 		// A phrase counts only with its status. Otherwise a write in doubt could pass as rejected.
 		{StatusInDoubt, "a value cannot expire at 2001-01-01T00:00:00Z, which is past", ""},
 		{StatusFailed, "replication: malformed get message: unknown kind", ""},
@@ -137,6 +139,7 @@ func TestCauseOfCurrentErrors(t *testing.T) {
 		{change(ring.Change{Do: ring.Remove, Node: "n1", Dead: true}), "loss"},
 		{kv.ErrDiskStalled, "stall"},
 		{ring.ErrNoMajority, "majority"},
+		{ErrNoLeader, "leader"},
 	} {
 		checkCause(t, AppendOpError(nil, c.err), c.want)
 	}

@@ -13,6 +13,12 @@ import (
 // delay it past its deadline. Nothing was executed.
 var ErrOverloaded = errors.New("overloaded")
 
+// ErrNoLeader rejects a forwarded write that is too old to wait for a new leader, although a quorum
+// responds. It is not an [UnavailableError], because a sender may give up early on those. Only
+// [Cause] recovers it from a response.
+var ErrNoLeader = fmt.Errorf("%w: the write has waited %s of its partition", ErrOverloaded,
+	forALeader)
+
 // UnavailableError means that too few replicas responded or are reachable: Got instead of Need. A
 // write that fails with it was not started. Got is also 0 if the node does not know how many
 // replicas are available.

@@ -157,8 +157,7 @@ func (c *oneShotClient) next() {
 // isOutdatedByMove reports whether err is the one tolerated refusal; see TestOneFaultyNodeFailsNoRequest.
 // A leader that lacks CPU time reports it as overload.
 func (c *oneShotClient) isOutdatedByMove(op *wire.Op, took time.Duration, err error) bool {
-	_, isUnavailable := errors.AsType[*wire.UnavailableError](err)
-	isRefused := isUnavailable || c.trial.hasCPUQuota && errors.Is(err, wire.ErrOverloaded)
+	isRefused := wire.Cause(err) == wire.ErrNoLeader || c.trial.hasCPUQuota && errors.Is(err, wire.ErrOverloaded)
 	return isRefused && c.trial.hasDistantMoves && c.bucket == ring.Atomic && op.Changes() &&
 		took > 500*time.Millisecond && took <= maxWait
 }

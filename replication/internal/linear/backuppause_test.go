@@ -1,12 +1,15 @@
 package linear_test
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/sender"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -52,4 +55,82 @@ func TestBackupPauseDelaysOnlyTransactionsAndPurges(t *testing.T) {
 	if !s.RunAtMost(10*time.Second, func() bool { return !n.Has(other) }) {
 		t.Error("the tombstone was not purged after the pause")
 	}
+}
+
+// A write that had waited for over a second when its leader changed was refused as unavailable. Front ends took that
+// for the lack of a quorum, and reported it to their clients.
+func TestWriteThatOutwaitsItsLeaderIsRepeated(t *testing.T) {
+	testform.Slow(t)
+	for name, disturb := range map[string]func(s *sim.Cluster, n *sim.Node){
+		"restart": func(s *sim.Cluster, n *sim.Node) { s.CrashFor(n, 300*time.Millisecond, false) },
+		"pause":   func(s *sim.Cluster, n *sim.Node) { s.PauseFor(n, 3*time.Second) },
+		"removal": func(s *sim.Cluster, n *sim.Node) { s.RetryChange(ring.Change{Do: ring.Remove, Node: n.ID}) },
+		"join":    func(s *sim.Cluster, _ *sim.Node) { s.JoinSoon(s.AddSpare("spare")) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := sim.AtomicCluster(t, 5, 3)
+			members, disturbed := s.Nodes[:5], s.Nodes[0]
+			pauseCommits := func(isPaused bool) {
+				for _, n := range members {
+					if n.Up {
+						n.Replica.PauseCommits(isPaused)
+					}
+				}
+			}
+			pending := 0
+			send := func(op *wire.Op) {
+				pending++
+				callAsFrontEnd(s, members[1+pending%4], op, func(err error) {
+					if pending--; err != nil {
+						t.Errorf("%s: %v", op.Key, err)
+					}
+				})
+			}
+			sendAll := func() {
+				for i := range 40 {
+					tagged := fmt.Sprintf("atomic/{%d}", i)
+					send(fixture.CommitWrites("1", tagged+"a", tagged+"b"))
+					send(fixture.CommitWrites("2", tagged+"a", tagged+"c"))
+					send(fixture.CommitWrites("3", tagged+"b", fmt.Sprint("atomic/other", i)))
+					send(&wire.Op{Kind: wire.KindChange, Key: []byte(tagged + "a")})
+				}
+			}
+			isDone := func() bool { return pending == 0 }
+
+			sendAll()
+			s.Until(t, "each partition has a leader", isDone)
+			pauseCommits(true)
+			sendAll()
+			s.RunFor(1900 * time.Millisecond)
+			disturb(s, disturbed)
+			s.RunFor(3100 * time.Millisecond)
+			pauseCommits(false)
+			s.Until(t, "all writes have ended", isDone)
+		})
+	}
+}
+
+// callAsFrontEnd sends a request to n, and repeats it by the rules of that node's front ends.
+func callAsFrontEnd(s *sim.Cluster, n *sim.Node, op *wire.Op, done func(error)) {
+	began := s.Net.Now()
+	deadline := began + wire.DefaultTimeout
+	call := sender.New(sender.Limits{Began: began, Deadline: deadline, Unavailable: time.Second, IsLocal: true},
+		s.Rand.Uint64())
+	var attempt func()
+	attempt = func() {
+		sent := call.Prepare(op, sender.Target{}, s.Net.Now())
+		s.Send(n, &sent, deadline-s.Net.Now(), func(response []byte) {
+			next := call.Responded(op, response, s.Net.Now())
+			if next.Step == sender.NextNode {
+				next = call.RouteEnded(op, s.Net.Now())
+			}
+			if next.Step == sender.Finish {
+				done(next.Err)
+			} else {
+				s.Net.After(max(next.At-s.Net.Now(), 0), attempt)
+			}
+		})
+	}
+	attempt()
 }

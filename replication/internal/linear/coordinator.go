@@ -209,7 +209,11 @@ func (c *coordinator) Fail(err error, response []byte) {
 // unavailable although this node reaches a majority of each. That happens while a leader changes.
 // c may be nil.
 func (c *coordinator) outlasts(e *env.Env, err error) bool {
-	if _, is := errors.AsType[*wire.UnavailableError](err); !is || c == nil {
+	if c == nil {
+		return false
+	}
+	_, isUnavailable := errors.AsType[*wire.UnavailableError](err)
+	if !isUnavailable && wire.Cause(err) != wire.ErrNoLeader {
 		return false
 	}
 	c.outages++

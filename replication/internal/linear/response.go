@@ -18,7 +18,8 @@ var ErrNotAsRead = fmt.Errorf("%w: the key has changed since it was read; read i
 	wire.ErrBadRequest)
 
 // fail fails the request: as in doubt if it may have been applied, and otherwise as unavailable. A
-// write that has only queued in a burst fails as overloaded, which clients repeat for longer.
+// write that has only queued, in a burst or for a leader, gets an error that front ends repeat for
+// longer.
 func (r *casOp) fail(e *env.Env) {
 	need := len(e.Place.Owners(r.part))/2 + 1
 	lacksTicket := r.attempt.ID != 0 && r.attempt.At == 0 // a leader refuses such an attempt
@@ -31,18 +32,21 @@ func (r *casOp) fail(e *env.Env) {
 		mayBeApplied = r.request.IsProposed
 	}
 
-	if mayBeApplied || r.isInDoubt {
+	var err error
+	switch hasOnlyQueued := r.isOutdated(e) && e.QuorumReplies(r.part); {
+	case mayBeApplied || r.isInDoubt:
 		e.Counts.InDoubt++
-		r.respond(e, wire.AppendOpWriteError(nil, &wire.InDoubtError{Need: need}))
-		return
-	}
-	if r.isOutdated(e) && e.IsBusy() && e.QuorumReplies(r.part) {
+		err = &wire.InDoubtError{Need: need}
+	case hasOnlyQueued && e.IsBusy():
 		e.Counts.Overloaded++
-		r.respond(e, wire.AppendOpWriteError(nil, wire.ErrOverloaded))
-		return
+		err = wire.ErrOverloaded
+	case hasOnlyQueued && e.Now.Since < r.deadline:
+		err = wire.ErrNoLeader
+	default:
+		e.Counts.Unavailable++
+		err = &wire.UnavailableError{Need: need}
 	}
-	e.Counts.Unavailable++
-	r.respond(e, wire.AppendOpWriteError(nil, &wire.UnavailableError{Need: need}))
+	r.respond(e, wire.AppendOpWriteError(nil, err))
 }
 
 // failForLoss fails a request for a partition whose loss no operator has accepted.
