@@ -13,6 +13,7 @@ import (
 func TestHistories(t *testing.T) {
 	// A part is written as its database, its cluster if it records one, and "+" if the node has joined.
 	// "?" is an unreadable part, and "-" a missing one. "'" after a cluster is its next generation.
+	// "*" at the end is a checkpoint set other than that of the other parts.
 	for name, c := range map[string]struct{ backups, want string }{
 		"empty disks":                     {"aX+ bX+, aX+ bX+, cY+ dY+", "[[0 1] [2]]"},
 		"empty disks, same cluster ID":    {"aX bX, cX dX eX+", "[[0] [1]]"},
@@ -25,6 +26,8 @@ func TestHistories(t *testing.T) {
 		"converted":                       {"a, aX bX+", "[[0 1]]"},
 		"restored after empty disks":      {"aX bX, cY dY, aX bX", "[[0 2] [1]]"},
 		"two clusters with one timestamp": {"aX bX, aX dY, cY dY", "[[0] [1] [2]]"},
+		"the same, and with one ID":       {"aX bX, aX dX*, cX dX", "[[0 1] [2]]"},
+		"a member is cut off":             {"aX bX cX, aX* bX cX, bX cX", "[[0 1 2]]"},
 		"copy with other members":         {"aX bX, cX'+ dX'+", "[[0] [1]]"},
 		"recovered":                       {"aX bX, aX' cX'+", "[[0 1]]"},
 		"unreadable":                      {"?, aX, ?, bY ?, bY", "[[0 1 2] [3 4]]"},
@@ -40,7 +43,8 @@ func TestHistories(t *testing.T) {
 				p := backup.Part{Node: part, Corrupt: part == "?"}
 				if !p.Corrupt {
 					p.Generation = uint64(strings.Count(part, "'"))
-					part = strings.ReplaceAll(part, "'", "")
+					p.Set = uint64(1 + strings.Count(part, "*"))
+					part = strings.TrimSuffix(strings.ReplaceAll(part, "'", ""), "*")
 					p.Database = part[:1]
 					p.Cluster, p.Joined = strings.CutSuffix(part[1:], "+")
 				}
