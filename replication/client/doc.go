@@ -104,7 +104,8 @@
 //
 //   - [UnavailableError]: too few replicas responded. Retry later or at a lower level.
 //   - [ErrOverloaded], netquic.ErrOverloaded: the node is short of memory, too many requests are in
-//     flight, or write throttling would exceed the deadline. Reduce concurrency or retry later.
+//     flight, write throttling would exceed the deadline, or a write has waited too long for a
+//     leader. Reduce concurrency or retry later.
 //   - [EpochError]: the client's ring is out of date. A ClusterClient refreshes it and retries.
 //   - [ErrDraining]: the node is shutting down or has not been accepted as a member. A
 //     ClusterClient tries another node.

@@ -10,7 +10,7 @@ import (
 )
 
 // ErrOverloaded rejects a request because too many are in flight, or because a write stall would
-// delay it past its deadline. Nothing was executed.
+// delay it past its deadline; see also [ErrNoLeader]. Nothing was executed.
 var ErrOverloaded = errors.New("overloaded")
 
 // ErrNoLeader rejects a forwarded write that is too old to wait for a new leader, although a quorum

@@ -61,6 +61,7 @@ func TestBackupPauseDelaysOnlyTransactionsAndPurges(t *testing.T) {
 // for the lack of a quorum, and reported it to their clients.
 func TestWriteThatOutwaitsItsLeaderIsRepeated(t *testing.T) {
 	testform.Slow(t)
+	const tags = 40
 	for name, disturb := range map[string]func(s *sim.Cluster, n *sim.Node){
 		"restart": func(s *sim.Cluster, n *sim.Node) { s.CrashFor(n, 300*time.Millisecond, false) },
 		"pause":   func(s *sim.Cluster, n *sim.Node) { s.PauseFor(n, 3*time.Second) },
@@ -78,22 +79,22 @@ func TestWriteThatOutwaitsItsLeaderIsRepeated(t *testing.T) {
 					}
 				}
 			}
-			pending := 0
+			pending, refusals := 0, 0
 			send := func(op *wire.Op) {
 				pending++
-				callAsFrontEnd(s, members[1+pending%4], op, func(err error) {
+				callAsFrontEnd(s, members[1+pending%4], op, &refusals, func(err error) {
 					if pending--; err != nil {
 						t.Errorf("%s: %v", op.Key, err)
 					}
 				})
 			}
 			sendAll := func() {
-				for i := range 40 {
+				for i := range tags {
 					tagged := fmt.Sprintf("atomic/{%d}", i)
-					send(fixture.CommitWrites("1", tagged+"a", tagged+"b"))
-					send(fixture.CommitWrites("2", tagged+"a", tagged+"c"))
-					send(fixture.CommitWrites("3", tagged+"b", fmt.Sprint("atomic/other", i)))
-					send(&wire.Op{Kind: wire.KindChange, Key: []byte(tagged + "a")})
+					send(increments(tagged+"a", tagged+"b"))
+					send(increments(tagged+"a", tagged+"c"))
+					send(increments(tagged+"a", fmt.Sprint("atomic/other", i)))
+					send(incrementOp(tagged + "a"))
 				}
 			}
 			isDone := func() bool { return pending == 0 }
@@ -107,12 +108,28 @@ func TestWriteThatOutwaitsItsLeaderIsRepeated(t *testing.T) {
 			s.RunFor(3100 * time.Millisecond)
 			pauseCommits(false)
 			s.Until(t, "all writes have ended", isDone)
+
+			for i := range tags {
+				sum, err := s.Change(members[1], fmt.Sprintf("atomic/{%d}a", i), wire.Change{Do: wire.DoAdd})
+				if err != nil || string(sum.Value) != "8" {
+					t.Errorf("8 increments give %q, %v", sum.Value, err)
+				}
+			}
+			if isMove := name == "join" || name == "removal"; isMove && refusals == 0 {
+				t.Error("no write has outwaited its leader")
+			}
 		})
 	}
 }
 
-// callAsFrontEnd sends a request to n, and repeats it by the rules of that node's front ends.
-func callAsFrontEnd(s *sim.Cluster, n *sim.Node, op *wire.Op, done func(error)) {
+func increments(a, b string) *wire.Op {
+	return wire.NewTransact(&wire.Txn{
+		Writes: []wire.TxnWrite{{Key: []byte(a), Add: true, By: 1}, {Key: []byte(b), Add: true, By: 1}}})
+}
+
+// callAsFrontEnd sends a request to n, and repeats it by the rules of that node's front ends. It counts the responses
+// with wire.ErrNoLeader in refusals.
+func callAsFrontEnd(s *sim.Cluster, n *sim.Node, op *wire.Op, refusals *int, done func(error)) {
 	began := s.Net.Now()
 	deadline := began + wire.DefaultTimeout
 	call := sender.New(sender.Limits{Began: began, Deadline: deadline, Unavailable: time.Second, IsLocal: true},
@@ -121,6 +138,9 @@ func callAsFrontEnd(s *sim.Cluster, n *sim.Node, op *wire.Op, done func(error)) 
 	attempt = func() {
 		sent := call.Prepare(op, sender.Target{}, s.Net.Now())
 		s.Send(n, &sent, deadline-s.Net.Now(), func(response []byte) {
+			if _, err := wire.DecodeResponse(response); wire.Cause(err) == wire.ErrNoLeader {
+				*refusals++
+			}
 			next := call.Responded(op, response, s.Net.Now())
 			if next.Step == sender.NextNode {
 				next = call.RouteEnded(op, s.Net.Now())
