@@ -75,7 +75,7 @@ func (c claim) excludes(other claim) bool {
 		return c.set != other.set || c.kind != other.kind || c.members != other.members
 	}
 	// A member that is cut off has a set of its own, which is no reason to displace its peers; see
-	// withOneSet. A standalone node may share the schedule of a cluster; see ownParts.
+	// mainParts. A standalone node may share the schedule of a cluster; see ownParts.
 	return c.members != other.members && c.members != none && other.members != none
 }
 

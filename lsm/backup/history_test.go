@@ -13,7 +13,7 @@ import (
 func TestHistories(t *testing.T) {
 	// A part is written as its database, its cluster if it records one, and "+" if the node has joined.
 	// "?" is an unreadable part, and "-" a missing one. "'" after a cluster is its next generation.
-	// "*" at the end is a checkpoint set other than that of the other parts.
+	// "*" at the end is the part of a stopped node, which has no checkpoint set, and "#" that of another set.
 	for name, c := range map[string]struct{ backups, want string }{
 		"empty disks":                     {"aX+ bX+, aX+ bX+, cY+ dY+", "[[0 1] [2]]"},
 		"empty disks, same cluster ID":    {"aX bX, cX dX eX+", "[[0] [1]]"},
@@ -26,8 +26,10 @@ func TestHistories(t *testing.T) {
 		"converted":                       {"a, aX bX+", "[[0 1]]"},
 		"restored after empty disks":      {"aX bX, cY dY, aX bX", "[[0 2] [1]]"},
 		"two clusters with one timestamp": {"aX bX, aX dY, cY dY", "[[0] [1] [2]]"},
-		"the same, and with one ID":       {"aX bX, aX dX*, cX dX", "[[0 1] [2]]"},
-		"a member is cut off":             {"aX bX cX, aX* bX cX, bX cX", "[[0 1 2]]"},
+		"the same, and with one ID":       {"aX bX, aX dX#, cX dX", "[[0 1] [2]]"},
+		"a member is cut off":             {"aX bX cX, aX# bX cX, bX cX", "[[0 1 2]]"},
+		"a new member is cut off":         {"aX bX, cX+ bX#", "[[0 1]]"},
+		"a stopped node of another":       {"aX bX, aX d*, cY dY", "[[0 1] [2]]"},
 		"copy with other members":         {"aX bX, cX'+ dX'+", "[[0] [1]]"},
 		"recovered":                       {"aX bX, aX' cX'+", "[[0 1]]"},
 		"unreadable":                      {"?, aX, ?, bY ?, bY", "[[0 1 2] [3 4]]"},
@@ -43,8 +45,8 @@ func TestHistories(t *testing.T) {
 				p := backup.Part{Node: part, Corrupt: part == "?"}
 				if !p.Corrupt {
 					p.Generation = uint64(strings.Count(part, "'"))
-					p.Set = uint64(1 + strings.Count(part, "*"))
-					part = strings.TrimSuffix(strings.ReplaceAll(part, "'", ""), "*")
+					p.Set = uint64(1 + strings.Count(part, "#") - strings.Count(part, "*"))
+					part = strings.TrimRight(strings.ReplaceAll(part, "'", ""), "*#")
 					p.Database = part[:1]
 					p.Cluster, p.Joined = strings.CutSuffix(part[1:], "+")
 				}
@@ -186,5 +188,32 @@ func TestCopyDoesNotPruneTheBackupsOfItsOriginal(t *testing.T) {
 				t.Errorf("the backups %v remain, want %v (%v)", got, c.want, err)
 			}
 		})
+	}
+}
+
+// Two clusters with one ID have saved parts under one timestamp. The schedule of the second must not apply its limit
+// to the backups of the first.
+func TestPruneAfterAPartThatDoesNotCountKeepsAll(t *testing.T) {
+	t.Parallel()
+	s, all, foreign := newMemory(), checkpoints(t, 3), newDatabase(t).checkpoint()
+	var last *backup.Part
+	for i := range all {
+		all[i].Node, all[i].Members, all[i].Set = "a", []string{"a"}, 1
+		all[i].Moment = moment.Add(time.Duration(i) * time.Hour)
+		if i == 2 {
+			all[i].Members = []string{"a", "b"}
+		}
+		last = mustSave(t, s, all[i])
+	}
+	foreign.Node, foreign.Members, foreign.Set, foreign.Moment = "b", last.Members, 2, last.Moment
+	mustSave(t, s, foreign)
+
+	for _, c := range []struct {
+		node string
+		kept int
+	}{{"b", 3}, {"a", 2}} {
+		if r, err := backup.PruneAfter(t.Context(), s, c.node, last.Moment, 1); err != nil || r.Kept != c.kept {
+			t.Errorf("the prune of %s keeps %d backups, want %d: %v", c.node, r.Kept, c.kept, err)
+		}
 	}
 }

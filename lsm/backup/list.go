@@ -27,18 +27,7 @@ type Backup struct {
 // together; see Part.Set.
 func (b *Backup) Missing() (nodes []string) {
 	parts := b.ownParts()
-
-	// Find the set that has the most readable parts.
-	sizes := map[uint64]int{}
-	largest := uint64(0)
-	for _, p := range parts {
-		if !p.Corrupt {
-			sizes[p.Set]++
-			if sizes[p.Set] > sizes[largest] {
-				largest = p.Set
-			}
-		}
-	}
+	largest := largestSet(parts)
 
 	// List the nodes whose part is of no use, and then the members without a part.
 	has := map[string]bool{}
@@ -58,6 +47,20 @@ func (b *Backup) Missing() (nodes []string) {
 		}
 	}
 	return nodes
+}
+
+// largestSet returns the set that has the most readable parts.
+func largestSet(parts []Part) (largest uint64) {
+	sizes := map[uint64]int{}
+	for _, p := range parts {
+		if !p.Corrupt {
+			sizes[p.Set]++
+			if sizes[p.Set] > sizes[largest] {
+				largest = p.Set
+			}
+		}
+	}
+	return largest
 }
 
 // ownParts returns the parts, except for one that a standalone node has saved under the timestamp

@@ -107,6 +107,20 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 	return nil
 }
 
+// retainAfter sets isKept as described at PruneAfter.
+func retainAfter(all []*candidate, node string, moment time.Time, keep int) error {
+	isLeftOut := slices.ContainsFunc(all, func(c *candidate) bool {
+		return c.Moment.Equal(moment) && slices.Contains(c.Missing(), node)
+	})
+	if !isLeftOut {
+		return retainHistory(all, moment, keep)
+	}
+	for _, c := range all {
+		c.isKept = true
+	}
+	return nil
+}
+
 func linkCandidates(all []*candidate) disjointSets {
 	backups := make([]Backup, len(all))
 	for i, c := range all {
