@@ -29,6 +29,10 @@ func TestHistories(t *testing.T) {
 		"the same, and with one ID":       {"aX bX, aX dX#, cX dX", "[[0 1] [2]]"},
 		"a member is cut off":             {"aX bX cX, aX# bX cX, bX cX", "[[0 1 2]]"},
 		"a new member is cut off":         {"aX bX, cX+ bX#", "[[0 1]]"},
+		"cut off after a conversion":      {"a, cX+ aX#, aX", "[[0 1 2]]"},
+		"cut off, without --join":         {"aX bX, cX bX#, aX bX", "[[0 1 2]]"},
+		"cut off, released version":       {"a b, c b# ?, a b", "[[0 1 2]]"},
+		"empty disks, founder cut off":    {"aX bX, cX# dX+ eX+", "[[0] [1]]"},
 		"a stopped node of another":       {"aX bX, aX d*, cY dY", "[[0 1] [2]]"},
 		"copy with other members":         {"aX bX, cX'+ dX'+", "[[0] [1]]"},
 		"recovered":                       {"aX bX, aX' cX'+", "[[0 1]]"},
@@ -193,27 +197,26 @@ func TestCopyDoesNotPruneTheBackupsOfItsOriginal(t *testing.T) {
 
 // Two clusters with one ID have saved parts under one timestamp. The schedule of the second must not apply its limit
 // to the backups of the first.
-func TestPruneAfterAPartThatDoesNotCountKeepsAll(t *testing.T) {
+func TestScheduleDoesNotPruneAfterAMixedBackup(t *testing.T) {
 	t.Parallel()
-	s, all, foreign := newMemory(), checkpoints(t, 3), newDatabase(t).checkpoint()
-	var last *backup.Part
+	s, all, foreign := newMemory(), checkpoints(t, 4), newDatabase(t).checkpoint()
 	for i := range all {
 		all[i].Node, all[i].Members, all[i].Set = "a", []string{"a"}, 1
 		all[i].Moment = moment.Add(time.Duration(i) * time.Hour)
-		if i == 2 {
-			all[i].Members = []string{"a", "b"}
-		}
-		last = mustSave(t, s, all[i])
 	}
-	foreign.Node, foreign.Members, foreign.Set, foreign.Moment = "b", last.Members, 2, last.Moment
-	mustSave(t, s, foreign)
+	all[2].Members = []string{"a", "b"}
+	foreign.Node, foreign.Members, foreign.Set, foreign.Moment = "b", all[2].Members, 2, all[2].Moment
+	pruneAfter := func(from backup.Source, want int) {
+		t.Helper()
+		mustSave(t, s, from)
+		if r, err := backup.PruneAfter(t.Context(), s, from.Moment, 1); err != nil || r.Kept != want {
+			t.Errorf("the prune of %s keeps %d backups, want %d: %v", from.Node, r.Kept, want, err)
+		}
+	}
 
-	for _, c := range []struct {
-		node string
-		kept int
-	}{{"b", 3}, {"a", 2}} {
-		if r, err := backup.PruneAfter(t.Context(), s, c.node, last.Moment, 1); err != nil || r.Kept != c.kept {
-			t.Errorf("the prune of %s keeps %d backups, want %d: %v", c.node, r.Kept, c.kept, err)
-		}
+	for _, from := range all[:3] {
+		mustSave(t, s, from)
 	}
+	pruneAfter(foreign, 3)
+	pruneAfter(all[3], 1)
 }

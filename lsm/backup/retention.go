@@ -108,11 +108,9 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 }
 
 // retainAfter sets isKept as described at PruneAfter.
-func retainAfter(all []*candidate, node string, moment time.Time, keep int) error {
-	isLeftOut := slices.ContainsFunc(all, func(c *candidate) bool {
-		return c.Moment.Equal(moment) && slices.Contains(c.Missing(), node)
-	})
-	if !isLeftOut {
+func retainAfter(all []*candidate, moment time.Time, keep int) error {
+	isIncomplete := func(c *candidate) bool { return c.Moment.Equal(moment) && !c.isComplete }
+	if !slices.ContainsFunc(all, isIncomplete) {
 		return retainHistory(all, moment, keep)
 	}
 	for _, c := range all {
