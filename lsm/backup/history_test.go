@@ -195,28 +195,39 @@ func TestCopyDoesNotPruneTheBackupsOfItsOriginal(t *testing.T) {
 	}
 }
 
-// Two clusters with one ID have saved parts under one timestamp. The schedule of the second must not apply its limit
-// to the backups of the first.
-func TestScheduleDoesNotPruneAfterAMixedBackup(t *testing.T) {
+// Another cluster with the same ID, or a standalone node, saves a part under the timestamp of a cluster. Its schedule
+// must not apply its limit to the backups of that cluster.
+func TestSchedulePrunesOnlyItsOwnHistory(t *testing.T) {
 	t.Parallel()
-	s, all, foreign := newMemory(), checkpoints(t, 4), newDatabase(t).checkpoint()
-	for i := range all {
-		all[i].Node, all[i].Members, all[i].Set = "a", []string{"a"}, 1
-		all[i].Moment = moment.Add(time.Duration(i) * time.Hour)
-	}
-	all[2].Members = []string{"a", "b"}
-	foreign.Node, foreign.Members, foreign.Set, foreign.Moment = "b", all[2].Members, 2, all[2].Moment
-	pruneAfter := func(from backup.Source, want int) {
-		t.Helper()
-		mustSave(t, s, from)
-		if r, err := backup.PruneAfter(t.Context(), s, from.Moment, 1); err != nil || r.Kept != want {
-			t.Errorf("the prune of %s keeps %d backups, want %d: %v", from.Node, r.Kept, want, err)
-		}
-	}
+	for name, members := range map[string][]string{"b": {"a", "b"}, "node": nil} {
+		t.Run(name, func(t *testing.T) {
+			s, all, foreign := newMemory(), checkpoints(t, 4), newDatabase(t).checkpoint()
+			for i := range all {
+				all[i].Node, all[i].Members, all[i].Set = "a", []string{"a"}, 1
+				all[i].Moment = moment.Add(time.Duration(i) * time.Hour)
+			}
+			foreign.Node, foreign.Members, foreign.Moment = name, members, all[2].Moment
+			if members != nil {
+				all[2].Members, foreign.Set = members, 2
+			}
+			for _, from := range all[:3] {
+				mustSave(t, s, from)
+			}
+			pruneAfter := func(from backup.Source) {
+				mustSave(t, s, from)
+				if _, err := backup.PruneAfter(t.Context(), s, from.Node, from.Moment, 1); err != nil {
+					t.Fatal(err)
+				}
+			}
 
-	for _, from := range all[:3] {
-		mustSave(t, s, from)
+			pruneAfter(foreign)
+			if marks := s.names("pruned/"); len(marks) > 0 {
+				t.Fatalf("the other schedule has pruned %q", marks)
+			}
+			all[3].Members = []string{"a", "slow"} // the only member with a limit need not finish last
+			if pruneAfter(all[3]); len(s.names("pruned/")) == 0 {
+				t.Error("the cluster's own schedule has pruned nothing")
+			}
+		})
 	}
-	pruneAfter(foreign, 3)
-	pruneAfter(all[3], 1)
 }

@@ -108,10 +108,23 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 }
 
 // retainAfter sets isKept as described at PruneAfter.
-func retainAfter(all []*candidate, moment time.Time, keep int) error {
-	isIncomplete := func(c *candidate) bool { return c.Moment.Equal(moment) && !c.isComplete }
-	if !slices.ContainsFunc(all, isIncomplete) {
-		return retainHistory(all, moment, keep)
+func retainAfter(all []*candidate, node string, moment time.Time, keep int) error {
+	var saved *Part
+	for _, c := range all {
+		i := slices.IndexFunc(c.Parts, func(p Part) bool { return p.Node == node && !p.Corrupt })
+		if i >= 0 && c.Moment.Equal(moment) {
+			saved = &c.Parts[i]
+		}
+	}
+	isOfSameDirectory := func(p Part) bool {
+		return saved != nil && p.Database == saved.Database && p.Instance == saved.Instance &&
+			p.IsCopy == saved.IsCopy
+	}
+
+	for _, c := range slices.Backward(all) {
+		if c.isComplete && slices.ContainsFunc(c.ownParts(), isOfSameDirectory) {
+			return retainHistory(all, c.Moment, keep)
+		}
 	}
 	for _, c := range all {
 		c.isKept = true
