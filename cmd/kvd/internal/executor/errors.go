@@ -60,6 +60,11 @@ func isOutage(err error) bool {
 		client.ErrClosed, context.DeadlineExceeded, context.Canceled)
 }
 
+// isPartitionOutage reports whether a partition has lacked a quorum or a leader.
+func isPartitionOutage(err error) bool {
+	return has[*client.UnavailableError](err) || wire.Cause(err) == wire.ErrNoLeader
+}
+
 // isPast reports whether the store refused a write because its expiry has passed.
 func isPast(err error) bool { return errors.Is(wire.Cause(err), wire.ErrExpiryPassed) }
 

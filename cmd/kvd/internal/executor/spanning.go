@@ -137,9 +137,9 @@ func (r *runner) moveContender(batch []*job) []*job {
 	return slices.Concat(batch[:first], batch[first+1:])
 }
 
-// returnSpanning returns the jobs with foreign keys to their senders, after a batch has lacked the
-// quorum of some partition. That must not fail the jobs which do not need it. It returns the
-// others.
+// returnSpanning returns the jobs with foreign keys to their senders, after the outage of some
+// partition has failed a batch. That must not fail the jobs which do not need the partition. It
+// returns the others.
 func (r *runner) returnSpanning(batch []*job) (local []*job) {
 	isForeign := func(key []byte) bool { return ring.PartitionOf(key) != r.home.part }
 	for _, j := range batch {
