@@ -195,6 +195,18 @@ func TestCopyDoesNotPruneTheBackupsOfItsOriginal(t *testing.T) {
 	}
 }
 
+func TestPruneAfterAMissingPartFails(t *testing.T) {
+	t.Parallel()
+	s, from := newMemory(), newDatabase(t).checkpoint()
+	from.Node, from.Moment = "a", moment
+	mustSave(t, s, from)
+	for node, at := range map[string]time.Time{"a": moment.Add(time.Hour), "b": moment} {
+		if _, err := backup.PruneAfter(t.Context(), s, node, at, 1); err == nil {
+			t.Errorf("no error for node %s at %s", node, at)
+		}
+	}
+}
+
 // Another cluster with the same ID, or a standalone node, saves a part under the timestamp of a cluster. Its schedule
 // must not apply its limit to the backups of that cluster.
 func TestSchedulePrunesOnlyItsOwnHistory(t *testing.T) {

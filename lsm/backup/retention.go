@@ -116,8 +116,12 @@ func retainAfter(all []*candidate, node string, moment time.Time, keep int) erro
 			saved = &c.Parts[i]
 		}
 	}
+	if saved == nil {
+		return fmt.Errorf("node %s has no readable part with the timestamp %s", node,
+			moment.UTC().Format(time.RFC3339))
+	}
 	isOfSameDirectory := func(p Part) bool {
-		return saved != nil && p.Database == saved.Database && p.Instance == saved.Instance &&
+		return p.Database == saved.Database && p.Instance == saved.Instance &&
 			p.IsCopy == saved.IsCopy
 	}
 
