@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/cmd/kvprove/testform"
@@ -33,9 +34,13 @@ func scanCluster(t *testing.T, more ...client.Pair) (context.Context, *localClus
 }
 
 // A scan that has a limit or a slow consumer must request only a few pages, not many partitions or
-// whole partitions.
+// whole partitions. In real time, a slow machine would add the retries of pages that time out.
 func TestClusterScanReadsNoMoreThanItNeeds(t *testing.T) {
 	testform.Slow(t)
+	synctest.Test(t, testClusterScanReadsNoMoreThanItNeeds)
+}
+
+func testClusterScanReadsNoMoreThanItNeeds(t *testing.T) {
 	large := bytes.Repeat([]byte{'v'}, replica.PageBytes/4)
 	var pairs []client.Pair
 	for i := range 40 { // ten pages or more, in one partition
